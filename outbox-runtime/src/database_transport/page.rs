@@ -15,17 +15,17 @@ use crate::{
             cursors::SLOTS,
             feed::{self, Batch, MAX_EVENTS},
             history,
-            route::Route,
         },
     },
 };
 
 /// Returns events from the position `start` up to at most the batch `last`, and the position after them. Returns
-/// `None` if the feed no longer has that position.
+/// `None` if the feed no longer has that position. Omits the payloads of events above `max_event_bytes`.
 pub(crate) async fn read(
     db: &DatabaseConnection,
     last: &Batch,
     start: i64,
+    max_event_bytes: usize,
 ) -> Result<Option<(Vec<Entry>, i64)>, StoreError> {
     let batches = if start >= last.id.position {
         Cow::Borrowed(slice::from_ref(last))
@@ -47,7 +47,7 @@ pub(crate) async fn read(
     if ids.is_empty() {
         return Ok(None);
     }
-    let page = history::read_ids(db, Route::Feed, &ids, LOW_BYTES).await?;
+    let page = history::read_small(db, &ids, LOW_BYTES, max_event_bytes).await?;
     let mut rows = page.rows.into_iter().peekable();
     let read_at = Instant::now();
     let mut entries = Vec::new();

@@ -66,6 +66,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_MAINTENANCE_INTERVAL: Duration = Duration::from_secs(30);
 /// Keeps an unresponsive connection from stopping the task.
 const STEP_TIMEOUT: Duration = Duration::from_secs(15);
+/// A consumer reads the payload of a larger event itself, if it needs it.
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
 /// Starts the task on first use. The task ends once this is dropped and every source has left.
 #[derive(Debug, Default)]
@@ -405,7 +407,10 @@ impl Reader {
         if self.read_at.replace(now).is_some_and(|at| now - at < IDLE_AFTER) {
             self.busy_until = now + BUSY_FOR;
         }
-        let error = match step(Box::pin(page::read(&self.db, &self.last, start))).await {
+        // A source that is read without a consumer needs every payload.
+        let has_only_consumers = self.subscribers.iter().all(|one| one.consumer.assignment.is_some());
+        let max_event_bytes = if has_only_consumers { MAX_EVENT_BYTES } else { usize::MAX };
+        let error = match step(Box::pin(page::read(&self.db, &self.last, start, max_event_bytes))).await {
             Ok(Some((entries, end))) => {
                 for subscriber in &mut self.subscribers {
                     if subscriber.demand().is_some_and(|position| (start..end).contains(&position)) {

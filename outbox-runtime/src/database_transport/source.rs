@@ -23,6 +23,9 @@ use crate::{
 /// It buffers a few thousand events or about 8 MiB at most. Acknowledgements are stored in the background, so a crash
 /// repeats the latest deliveries, which the inbox discards. During an outage, `next` fails immediately once the buffer
 /// is empty, so wait between calls.
+///
+/// A consumer reads the payload and stored headers of an event above 1 MiB only when it needs them. A source that wraps
+/// this one sees such an event with a null payload, and must pass it on unchanged.
 #[derive(derive_more::Debug)]
 pub struct DatabaseSource {
     db: DatabaseConnection,

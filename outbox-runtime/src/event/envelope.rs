@@ -67,6 +67,9 @@ pub const ERASED_HEADER: &str = "outbox-erased";
 /// The header with the oldest schema version whose readers can read the event. Absent if that is the event's version.
 pub const COMPATIBLE_VERSION_HEADER: &str = "compatibleversion";
 
+/// The header with the stored size of an event whose payload the feed has omitted. No handler receives it.
+pub(crate) const OMITTED_HEADER: &str = "outbox-omitted-bytes";
+
 /// String headers attached to an event, such as `traceparent`.
 #[doc(alias = "metadata")]
 pub type Headers = BTreeMap<String, String>;
@@ -266,8 +269,18 @@ impl Envelope {
         Self { context, event_type: UNREADABLE_EVENT.into(), schema_version: 1, payload }
     }
 
-    /// Estimates the number of bytes that the envelope occupies in memory.
+    /// Returns the stored size of the event, if its payload and stored headers have yet to be read from the log.
+    pub(crate) fn omitted_bytes(&self) -> Option<usize> {
+        self.payload.is_null().then(|| self.context.headers.get(OMITTED_HEADER)?.parse().ok()).flatten()
+    }
+
+    /// Estimates the number of bytes that the envelope occupies in memory, or will once its payload is read.
     pub(crate) fn memory_size(&self) -> usize {
+        /// A long string takes as much memory as its JSON text, and small objects take about 40 times as much.
+        const EXPANSION: usize = 16;
+        if let Some(bytes) = self.omitted_bytes() {
+            return bytes.saturating_mul(EXPANSION).min(1 << 30);
+        }
         let EventContext { aggregate_type, aggregate_id, producer_id, headers, .. } = &self.context;
         let names = self.event_type.len() + aggregate_type.len() + aggregate_id.len() + producer_id.len();
         let headers: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();

@@ -51,14 +51,14 @@ pub(crate) use emitted::check_emitted_events;
 pub(crate) use emitted::emitted_structs;
 #[cfg(feature = "_database")]
 pub(crate) use emitted::emitters;
-#[cfg(feature = "_database")]
-pub(crate) use envelope::upgrade_headers;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, ERASED_HEADER, Envelope, EventContext, Headers, LOCAL_EVENT, MAX_AGGREGATE_ID,
     MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER, SKIPPED_EVENT,
     UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
+#[cfg(feature = "_database")]
+pub(crate) use envelope::{OMITTED_HEADER, upgrade_headers};
 #[cfg(feature = "_database")]
 pub(crate) use erase::{
     ERASED_TEXT, cleared_fields, declared_rules, erase_copy, erase_headers, erase_original, is_erasure,

@@ -202,17 +202,21 @@ fn isolate<'a>(
         let mut peers = try_with_retry(instance, || row.peers(db)).await?.map_err(Setback::Rejected)?;
         peers.retain(|peer| peer.isolated_event == Some(event_id));
         let crashes = peers.iter().filter(|peer| peer.has_crashed).count();
+        // Parking the event reads its omitted payload, which may be what crashes. That attempt must count too.
+        let limit = MAX_CRASHES + usize::from(info.event().and_then(Envelope::omitted_bytes).is_some());
+        if crashes < limit.min(peers.len()) && peers.len() >= MAX_CRASHES {
+            // Each of the others will either end its attempt or miss a heartbeat.
+            return Err(Setback::Blocked(SUSPECT_DELAY));
+        }
         if crashes >= MAX_CRASHES {
             let failure = Failure::Unreadable(format!(
                 "the process crashed {crashes} times while handling only this event; check the handler for a stack \
                  overflow, an abort or excessive memory use"
             ));
             *prior = PriorAttempt::Failed(FailedAttempt { info, failure });
-            return Ok(admit(instance, None).await?);
         }
-        if peers.len() >= MAX_CRASHES {
-            // Each of the others will either end its attempt or miss a heartbeat.
-            return Err(Setback::Blocked(SUSPECT_DELAY));
+        if crashes >= limit {
+            return Ok(admit(instance, None).await?);
         }
         tracing::warn!(consumer = &*instance.name, %event_id, "event was running in several crashes; running it alone");
         let guard = admit(instance, Some(event_id)).await?;

@@ -10,6 +10,7 @@ pub(crate) mod handler;
 pub(crate) mod inbox;
 pub(crate) mod index;
 pub(crate) mod isolation;
+pub(crate) mod payload;
 pub(crate) mod processor;
 pub(crate) mod refill;
 pub(crate) mod sender;

@@ -582,8 +582,9 @@ impl Processor {
     /// Returns the precaution against a crash that the event still needs.
     pub(crate) fn precaution(&self, event: &Envelope) -> Option<Precaution> {
         let precaution = self.instance.suspects().precaution(&event.context)?;
-        (self.interest(event) != Interest::Unhandled && !GATE.is_isolating(event.context.event_id))
-            .then_some(precaution)
+        // Parking an unhandled event reads its omitted payload.
+        let may_crash = self.interest(event) != Interest::Unhandled || event.omitted_bytes().is_some();
+        (may_crash && !GATE.is_isolating(event.context.event_id)).then_some(precaution)
     }
 
     pub(crate) fn interest(&self, event: &Envelope) -> Interest {

@@ -24,6 +24,7 @@ use crate::{
         delivery::{
             bulk::Bulk,
             isolation::{self, Admission},
+            payload,
             processor::Processor,
             watchdog::supervise,
         },
@@ -94,7 +95,8 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
         Job::Park(batch) => Box::pin(async move {
             let _permit = permit;
             context.resources.throttle.refund();
-            let events: Vec<_> = batch.deliveries.iter().map(UnackedDelivery::event).collect();
+            let complete = batch.deliveries.iter().take_while(|delivery| !delivery.lacks_payload());
+            let events: Vec<_> = complete.map(UnackedDelivery::event).collect();
             let outcomes = with_deadlines(Box::pin(Bulk::new(&context.processor).park_blocked(&events))).await;
             let is_blocked = !outcomes.is_empty();
             let unprocessed = acknowledge(context.processor.instance(), vec![batch], vec![outcomes]).await;
@@ -178,7 +180,7 @@ async fn process_supervised(
         let context = Arc::clone(context);
         let permit = Arc::downgrade(permit);
         let item = item.clone();
-        let attempts = Box::pin(async move { process_until_committed(&context, &permit, &item).await });
+        let attempts = Box::pin(async move { process_until_committed(&context, &permit, item).await });
         if let Some(result) = supervise(attempts).await {
             return result;
         }
@@ -194,7 +196,7 @@ async fn suspend(permit: &Weak<Mutex<Permit>>, instance: &Instance, delay: Durat
 async fn process_until_committed(
     context: &JobContext,
     permit: &Weak<Mutex<Permit>>,
-    item: &WorkItem,
+    mut item: WorkItem,
 ) -> Result<Outcome, Abort> {
     let JobContext { processor, resources: Resources { throttle, .. } } = context;
     let instance = processor.instance();
@@ -205,15 +207,18 @@ async fn process_until_committed(
     let is_retry = matches!(item, WorkItem::Parked(_));
     let started_at = Instant::now();
     let result = loop {
-        let attempted = match admission.enter(item, suspect.take(), &mut prior).await {
-            Ok(()) => processor.attempt(item, &mut prior, &mut retry).await,
+        let attempted = match admission.enter(&item, suspect.take(), &mut prior).await {
+            Ok(()) => match payload::load(processor, &mut item, &mut prior).await {
+                Ok(()) => processor.attempt(&item, &mut prior, &mut retry).await,
+                Err(error) => Err(error.into()),
+            },
             Err(setback) => Err(setback),
         };
         let setback = match attempted {
             Ok(outcome) => break Ok(outcome),
             Err(setback) => setback,
         };
-        if let WorkItem::Delivery(event) = item
+        if let WorkItem::Delivery(event) = &item
             && setback.is_connection_lost(&prior)
             && let Err(abort) = instance.return_to_cursor(event)
         {

@@ -90,6 +90,10 @@ impl UnackedDelivery {
         Arc::clone(&self.event)
     }
 
+    pub(crate) fn lacks_payload(&self) -> bool {
+        self.event.omitted_bytes().is_some()
+    }
+
     /// Acknowledges a delivery of the feed, which needs no runtime.
     #[cfg(test)]
     pub(crate) fn acknowledge_now(self) {
@@ -251,6 +255,8 @@ impl Scheduler {
         delivery.batch_key = match &self.batch_key {
             // A batch detects duplicates by their sequence.
             _ if context.is_foreign() => None,
+            // Only a single delivery reads an omitted payload.
+            _ if delivery.interest != Interest::Unhandled && delivery.lacks_payload() => None,
             // A batch would end at this event, and all of its later events would then run separately.
             _ if self.is_serial && needs_own_transaction(&delivery.event) => None,
             Some(key_of) => catch_unwind(AssertUnwindSafe(|| key_of(context))).unwrap_or(None),
@@ -419,7 +425,8 @@ impl Scheduler {
             }
         }
         self.queued = self.queued.saturating_sub(taken - 1);
-        if taken > 1 {
+        // Outside a batch, an unhandled event would need its payload, because it may be parked.
+        if taken > 1 || batches.iter().flat_map(|batch| &batch.deliveries).any(UnackedDelivery::lacks_payload) {
             return Some(Job::Batch(batches));
         }
         // A single delivery needs fewer statements outside a batch.

@@ -25,7 +25,7 @@ use crate::{
         dialect::mysql,
         with_timeout, without_deadlines,
     },
-    event::{Envelope, OrderingKey},
+    event::{Envelope, OMITTED_HEADER, OrderingKey},
     sort,
     store::cleanup::scan::Cursor,
 };
@@ -256,6 +256,38 @@ pub(crate) async fn read_selected(
     selection: Option<&Selection>,
     max_bytes: usize,
 ) -> Result<Page<LogRow>, StoreError> {
+    let rows = select_ids(db, route, ids, selection, max_bytes).await?;
+    payloads::load(db, route, rows, max_bytes).await
+}
+
+/// Like [`read_ids`] for the feed, but omits the payload of each event that is larger than `max_event_bytes`. See
+/// [`Envelope::omitted_bytes`].
+pub(crate) async fn read_small(
+    db: &DatabaseConnection,
+    ids: &[Uuid],
+    max_bytes: usize,
+    max_event_bytes: usize,
+) -> Result<Page<LogRow>, StoreError> {
+    let mut rows = select_ids(db, Route::Feed, ids, None, max_bytes).await?;
+    for row in &mut rows {
+        if let Some(bytes) = row.omitted_bytes.take_if(|bytes| *bytes > max_event_bytes)
+            && let Ok(event) = &mut row.event
+        {
+            event.payload = serde_json::Value::Null;
+            event.context.headers.insert(OMITTED_HEADER.to_owned(), bytes.to_string());
+        }
+    }
+    payloads::load(db, Route::Feed, rows, max_bytes).await
+}
+
+/// Returns the rows in the order of `ids`, for [`payloads::load`].
+async fn select_ids(
+    db: &DatabaseConnection,
+    route: Route,
+    ids: &[Uuid],
+    selection: Option<&Selection>,
+    max_bytes: usize,
+) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
     let repair = route.repair_of("e.event_id");
     let join = format!("outbox_events e ON e.event_id = j.id LEFT JOIN outbox_repairs r ON {repair}");
@@ -285,7 +317,7 @@ pub(crate) async fn read_selected(
     let decode = |row: &QueryResult| Ok((row.get::<i64>(16)?, LogRow::decode(dialect, row)?));
     let mut rows = autocommit::query_map(db, statement, decode).await?;
     sort::by_key(&mut rows, |(index, _)| *index);
-    payloads::load(db, route, rows.into_iter().map(|(_, row)| row).collect(), max_bytes).await
+    Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 
 /// The place of an erasure marker in its sequence.

@@ -186,7 +186,7 @@ impl Outbox {
     async fn read_feed(&self, mut start: i64) -> Result<Vec<Message>, StoreError> {
         let mut messages = Vec::new();
         while let Some(last) = self.last.as_ref().filter(|last| start < last.end) {
-            let found = page::read(&self.db, last, start).await?;
+            let found = page::read(&self.db, last, start, usize::MAX).await?;
             let (entries, next) = found.ok_or(StoreError::RowMissing { table: "outbox_feed" })?;
             messages.extend(
                 entries.into_iter().map(|entry| Message { event: entry.event, position: Some(entry.position) }),

@@ -12,9 +12,10 @@ use outbox_test_support::{
     child::Child,
     consumer::{fast_retries, last_errors},
     database_transport::{
-        consumer, create_tables, new_transport, open, publish_to_feed, record, register, until_applied, until_instances,
+        consumer, create_tables, new_transport, open, publish_to_feed, record, register, until_applied,
+        until_instances, until_read,
     },
-    fixtures::tally::TallyEvent,
+    fixtures::tally::{Raised, TallyEvent},
 };
 use sea_orm::Database;
 use tokio::{
@@ -114,6 +115,83 @@ async fn event_that_succeeds_after_two_isolated_crashes_is_applied(db: TestDb) {
     until_applied(&db, "billing", 1).await;
     db.until(&isolated, 0).await;
     assert_eq!(db.rows("outbox_consumer_parked").await, 0);
+}
+
+/// Adds 2 MB to the payload of each aggregate's first event.
+async fn enlarge_first_events(db: &TestDb) {
+    let payload = db.by_kind(
+        "json_set(payload, '$.note', hex(zeroblob(1000000)))",
+        "payload || jsonb_build_object('note', repeat('0', 2000000)), size_bytes = 2000000",
+        "json_set(payload, '$.note', repeat('0', 2000000))",
+    );
+    db.run(&format!("UPDATE outbox_events SET payload = {payload} WHERE aggregate_sequence = 1")).await;
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn large_event_reaches_its_handler(db: TestDb) {
+    create_tables(&db).await;
+    register(&db, "billing").await;
+    for id in 1..=3 {
+        let _ = open(&db, id, 2).await;
+    }
+    enlarge_first_events(&db).await;
+    let billing = consumer(&db.conn, "billing").batch_size(20);
+    let _billing = billing.start(new_transport(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 6).await;
+    assert_eq!(db.rows("outbox_consumer_attempts").await, 0);
+}
+
+/// The payload is not valid JSON, so parsing it would quarantine the event.
+#[databases(sqlite)]
+async fn large_payload_is_not_parsed_for_a_consumer_without_a_handler(db: TestDb) {
+    create_tables(&db).await;
+    let billing = || {
+        Consumer::builder(db.conn.clone(), "billing").start_from(StartFrom::Beginning).on(
+            async |event: Raised, delivery: Delivery, tx: &Tx| record(TallyEvent::Raised(event), delivery, tx).await,
+        )
+    };
+    let running = billing().start(new_transport(&db).source()).await.unwrap();
+    let mut tally = open(&db, 1, 2).await;
+    until_applied(&db, "billing", 1).await;
+    db.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
+    until_read(&db).await;
+    running.stop().await.unwrap();
+
+    tally.pay();
+    tally.raise(1);
+    tally.save(&db.conn).await.unwrap();
+    db.run("UPDATE outbox_events SET payload = hex(zeroblob(1000000)) WHERE event_type = 'tally.paid'").await;
+    let _billing = billing().start(new_transport(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 2).await;
+    assert_eq!(db.rows("outbox_consumer_parked").await, 0);
+}
+
+/// The fourth crash is that of the instance that reads the payload only to park it.
+#[databases(sqlite)]
+async fn large_event_is_quarantined_with_its_payload_unless_reading_it_crashes(db: TestDb) {
+    create_tables(&db).await;
+    register(&db, "billing").await;
+    for id in 3..=5 {
+        let _ = open(&db, id, 2).await;
+    }
+    enlarge_first_events(&db).await;
+    let crashed_at = (chrono::Utc::now() - Duration::from_mins(1)).timestamp_micros();
+    for id in [3, 3, 3, 4, 4, 4, 4] {
+        let instance_id = uuid::Uuid::new_v4();
+        db.run(&format!(
+            "INSERT INTO outbox_consumer_instances
+               (consumer_name, instance_id, state, started_at, heartbeat_at, expires_at, isolated_event)
+             SELECT 'billing', '{instance_id}', 'running', {crashed_at}, {crashed_at}, {crashed_at}, event_id
+             FROM outbox_events WHERE aggregate_id = '{id}' AND aggregate_sequence = 1"
+        ))
+        .await;
+    }
+    let _billing = consumer(&db.conn, "billing").start(new_transport(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 2).await;
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE reason = 'behind_parked'", 2).await;
+    let quarantined = "SELECT aggregate_id || ' ' || event_type || ' ' || (length(envelope) > 2000000)
+        FROM outbox_consumer_parked WHERE reason = 'quarantined' ORDER BY aggregate_id";
+    assert_eq!(db.texts(quarantined).await, ["3 tally.opened 1", "4 outbox.unreadable 0"]);
 }
 
 #[databases(extended(sqlite, postgres, mariadb))]
