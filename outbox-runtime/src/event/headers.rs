@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn sql_function_knows_every_reserved_name() {
-        let sql = include_str!("../store/migrations/sql/initial/functions_postgres.sql");
+        let sql = include_str!("../store/migrations/sql/1_to_2/outbox_postgres.sql");
         for name in RESERVED_ATTRIBUTES.iter().chain(&LIBRARY_HEADERS) {
             assert!(sql.contains(&format!("'{name}'")), "{name}");
         }

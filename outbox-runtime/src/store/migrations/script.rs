@@ -30,7 +30,10 @@ macro_rules! scripts {
     };
 }
 
-static MIGRATIONS: [Migration; 1] = [Migration { revision: 1, compatible: 1, scripts: scripts!("0_to_1") }];
+static MIGRATIONS: [Migration; 2] = [
+    Migration { revision: 1, compatible: 1, scripts: scripts!("0_to_1") },
+    Migration { revision: 2, compatible: 1, scripts: scripts!("1_to_2") },
+];
 
 /// The scripts of the outbox and the inbox, each for PostgreSQL, MySQL and SQLite.
 type Scripts = [[&'static str; 3]; 2];

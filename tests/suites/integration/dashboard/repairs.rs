@@ -263,7 +263,7 @@ async fn repair_is_refused_on_incompatible_tables() {
     let mut billing = Billing::start(&db);
     let id = billing.poison("a").await;
     let skip = site.repair("operator", "billing", &id, &SKIP).await;
-    db.run("UPDATE outbox_consumer_meta SET revision = 3, compatible_revision = 2").await;
+    db.run("UPDATE outbox_consumer_meta SET revision = 99, compatible_revision = 98").await;
     Page::fetch(skip).await.assert(503, "");
     assert_eq!(db.rows("outbox_consumer_repairs").await, 0);
 }

@@ -48,11 +48,9 @@ pub(super) async fn of_format(kind: Kind, format: u16) -> TestDb {
 #[databases(sqlite, postgres, mariadb)]
 async fn service_and_doctor_ask_for_the_upgrade(kind: Kind) {
     let db = of_format(kind, 0).await;
-    let RelayError::Store(error @ StoreError::Tables { .. }) = relay_error(&db).await else { panic!() };
-    let missing =
-        "column `outbox_cleanup_leases.warned_at` is missing, column `outbox_subscribers.is_quiet` is missing";
-    let remedy = "call `outbox_runtime::migrate` or run `outbox migrate`";
-    assert_eq!(error.to_string(), format!("the outbox tables do not match this build: {missing}; {remedy}"));
+    let RelayError::Store(error @ StoreError::SchemaVersion { .. }) = relay_error(&db).await else { panic!() };
+    let remedy = "run `outbox migrate`";
+    assert_eq!(error.to_string(), format!("outbox schema revision is 1, but this build uses revision 2; {remedy}"));
     assert_eq!(table_problems(&db).await.len(), 2);
     assert!(outbox(&db, &["verify", "--consumer", "billing"]).await.stderr.contains(remedy));
     assert_error!(admin::drop_tables(&db.conn, Schema::Inbox).await, Err(MigrateError::Refused), "format 0");

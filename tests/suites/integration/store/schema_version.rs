@@ -22,8 +22,10 @@ use outbox_test_support::{
 
 use super::migrations::library_tables;
 
-/// An older revision than the current one, and a newer one that is incompatible.
-const OTHER_VERSIONS: [i32; 2] = [0, 2];
+const CURRENT: i32 = 2;
+const NEXT: i32 = CURRENT + 1;
+/// A revision that cannot be migrated, and a newer one that is incompatible.
+const OTHER_VERSIONS: [i32; 2] = [0, NEXT];
 
 async fn set_version(db: &TestDb, schema: &str, version: i32) {
     let table = if schema == "outbox" { "outbox_meta" } else { "outbox_consumer_meta" };
@@ -32,7 +34,7 @@ async fn set_version(db: &TestDb, schema: &str, version: i32) {
 
 #[track_caller]
 fn assert_mismatch(message: &str, schema: &str, version: i32) {
-    let expected = format!("{schema} schema revision is {version}, but this build uses revision 1");
+    let expected = format!("{schema} schema revision is {version}, but this build uses revision {CURRENT}");
     assert!(message.contains(&expected), "{message}");
 }
 
@@ -135,7 +137,7 @@ async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
         for command in unaffected {
             outbox_ok(&db, &command.split(' ').collect::<Vec<_>>()).await;
         }
-        set_version(&db, schema, 1).await;
+        set_version(&db, schema, CURRENT).await;
     }
 }
 
@@ -150,7 +152,7 @@ async fn doctor_reports_other_versions_as_a_problem(db: TestDb) {
             assert_eq!(findings[0]["severity"], "problem", "{findings}");
             assert_mismatch(findings[0]["found"].as_str().unwrap(), schema, version);
         }
-        set_version(&db, schema, 1).await;
+        set_version(&db, schema, CURRENT).await;
     }
 }
 
@@ -176,7 +178,13 @@ async fn interrupted_migration_fails_the_check_on_mariadb() {
             }
         }
         let total = options.sql(sea_orm::DbBackend::MySql).unwrap().matches(";\n").count();
-        assert_eq!(statements as usize, total + 1, "the version is written by the last statement");
+        assert_eq!(statements as usize, total, "only the statement that records the current revision follows");
+        if meta_table == "outbox_meta" {
+            assert!(matches!(relay_error(&db).await, RelayError::Store(StoreError::SchemaVersion { .. })));
+        } else {
+            assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::SchemaVersion { .. })));
+        }
+        assert_eq!(options.run(&db.conn).await.unwrap().len(), 1);
         assert!(options.run(&db.conn).await.unwrap().is_empty());
     }
 }
@@ -199,14 +207,15 @@ async fn trial_migration(db: &TestDb) -> Vec<String> {
         let function = "CREATE OR REPLACE FUNCTION outbox_skip_queue() RETURNS trigger LANGUAGE plpgsql";
         statements.push(format!("{function} AS $$ BEGIN /* trial */ RETURN NULL; END $$"));
     }
-    statements.extend(["outbox_meta", "outbox_consumer_meta"].map(|table| format!("UPDATE {table} SET revision = 2")));
+    statements
+        .extend(["outbox_meta", "outbox_consumer_meta"].map(|table| format!("UPDATE {table} SET revision = {NEXT}")));
     statements
 }
 
 /// Asserts that nothing has reverted the trial migration.
 async fn assert_trial_remains(db: &TestDb, compatible: i32) {
     for table in ["outbox_meta", "outbox_consumer_meta"] {
-        let filter = format!("revision = 2 AND compatible_revision = {compatible} AND trial IS NULL");
+        let filter = format!("revision = {NEXT} AND compatible_revision = {compatible} AND trial IS NULL");
         assert_eq!(db.count(&format!("SELECT count(*) FROM {table} WHERE {filter}")).await, 1);
     }
     assert_eq!(db.rows("outbox_trial").await, 0);
@@ -252,16 +261,16 @@ async fn incompatible_migration_is_refused_and_not_reverted(db: TestDb) {
     }
     db.run("ALTER TABLE outbox_aggregates RENAME COLUMN sequence_name TO original_name").await;
     for schema in ["outbox", "inbox"] {
-        set_version(&db, schema, 2).await;
+        set_version(&db, schema, NEXT).await;
     }
     let both = MigrateOptions::default();
     for (options, schema) in [(both, "outbox"), (both.inbox_only(), "inbox")] {
         let error = options.run(&db.conn).await.unwrap_err();
         assert!(matches!(error, MigrateError::Store(StoreError::SchemaVersion { .. })), "{error:?}");
-        assert_mismatch(&error.to_string(), schema, 2);
-        assert!(error.to_string().contains("a release that uses at least revision 2"), "{error}");
+        assert_mismatch(&error.to_string(), schema, NEXT);
+        assert!(error.to_string().contains(&format!("a release that uses at least revision {NEXT}")), "{error}");
     }
     assert!(matches!(relay_error(&db).await, RelayError::Store(StoreError::SchemaVersion { .. })));
     assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::SchemaVersion { .. })));
-    assert_trial_remains(&db, 2).await;
+    assert_trial_remains(&db, NEXT).await;
 }

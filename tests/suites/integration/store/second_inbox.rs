@@ -58,6 +58,9 @@ async fn assert_old_inbox_is_kept(db: &TestDb) {
 #[databases(sqlite, postgres, mariadb)]
 async fn unused_second_inbox_is_discarded(kind: Kind) {
     let db = with_two_inboxes(kind).await;
+    assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::SchemaVersion { .. })));
+    // A printed upgrade from format 1 overlooks the first inbox.
+    db.run(&MigrateOptions::default().inbox_only().upgrade_sql(db.conn.get_database_backend(), 1).unwrap()).await;
     let ConsumerError::Tables(StoreError::Tables { problem, .. }) = consumer_error(&db).await else { panic!() };
     assert!(problem.contains(BOTH[0]), "{problem}");
     assert!(table_problems(&db).await[1].contains(BOTH[0]));
@@ -75,7 +78,7 @@ async fn used_second_inbox_is_refused_until_one_is_dropped(kind: Kind) {
     assert_refused(&db, &[BOTH[0], BOTH[1], "`outbox_consumer_positions` shows"]).await;
 
     db.run("DROP TABLE consumer_meta").await;
-    assert_eq!(MigrateOptions::default().run(&db.conn).await.unwrap(), [Schema::Outbox]);
+    assert_eq!(MigrateOptions::default().run(&db.conn).await.unwrap(), [Schema::Outbox, Schema::Inbox]);
     assert_eq!(db.count("SELECT last_sequence FROM outbox_consumer_positions").await, 1);
 }
 

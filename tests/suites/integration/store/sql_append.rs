@@ -127,6 +127,7 @@ async fn invalid_input_is_rejected() {
         (3, "65536", "schema_version"),
         (4, r#"'"{}"'"#, "JSON object"),
         (4, too_deep.as_str(), "nested"),
+        (4, "jsonb_build_object('a', repeat('x', (16 << 20) - 8))", "16 MiB"),
         (4, r#"'{"a": ["x", null, {"b": 1.8e308}]}'"#, "range"),
         (4, r#"'{"a": -1e999}'"#, "range"),
         (4, r#"'{"$serde_json::private::RawValue": 1}'"#, "reserved"),
@@ -151,6 +152,30 @@ async fn invalid_input_is_rejected() {
         assert_rejected(&db, &format!("outbox_append({})", arguments.join(", ")), expected).await;
     }
     assert_eq!(db.rows("outbox_sequences").await, 0);
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn payload_of_16_mib_is_stored() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.run("SELECT outbox_append('tally', '1', 'e', 1, jsonb_build_object('a', repeat('x', (16 << 20) - 9)))").await;
+    assert_eq!(db.count("SELECT size_bytes - length(headers::text) FROM outbox_events").await, 16 << 20);
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn error_quotes_only_the_start_of_a_huge_name() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let huge = "repeat('x', 100000)";
+    for arguments in [
+        format!("{huge}, '1', 'e', 1, '{{}}'"),
+        format!("'tally', '1', {huge}, 1, '{{}}'"),
+        format!("'tally', '1', 'e', 1, '{{}}', jsonb_build_object({huge}, '')"),
+    ] {
+        let error = db.conn.execute_unprepared(&format!("SELECT outbox_append({arguments})")).await.unwrap_err();
+        let message = error.to_string();
+        assert!(message.len() < 500 && message.contains("'xxx"), "{arguments}: {} bytes", message.len());
+    }
 }
 
 #[tokio::test]
