@@ -433,7 +433,9 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
         }
         (Schema::Inbox, [Schema::Outbox]) => {
             // The inbox of an outdated database has other names.
-            if let Err(error @ StoreError::Tables { .. }) = admin::unstable::check_schema(db, Schema::Outbox).await {
+            if let Err(error @ (StoreError::SchemaVersion { .. } | StoreError::Tables { .. })) =
+                admin::unstable::check_schema(db, Schema::Outbox).await
+            {
                 return Err(error.into());
             }
             "found only outbox tables in this database; this command requires the consumer's database".to_owned()
