@@ -464,15 +464,24 @@ impl ParkedEvents {
 
     /// Returns the condition that the parked event `p` is not blocked by a pause or the retry order.
     fn eligible_for_retry(&self) -> String {
-        let parked = parked_for(self.scope.dialect(), "p.ordering_key");
+        let dialect = self.scope.dialect();
+        let parked = parked_for(dialect, "p.ordering_key");
         let is_active = "(SELECT u.paused_at FROM outbox_consumer_registry u WHERE u.consumer_name = $1) IS NULL";
-        // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of the
-        // consumer's parked events for each scheduled retry.
-        let is_head = format!(
-            "(SELECT 1 FROM outbox_consumer_parked q WHERE {parked}
-               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id)
-               ORDER BY q.aggregate_sequence LIMIT 1) IS NULL"
-        );
+        let is_head = match dialect {
+            // A correlated subquery cannot read a range, so a search for an earlier event would read all later ones.
+            Dialect::MySql => format!(
+                "p.event_id = (SELECT q.event_id FROM outbox_consumer_parked q
+                   FORCE INDEX (outbox_consumer_parked_order) WHERE {parked}
+                   ORDER BY q.aggregate_sequence, q.event_id LIMIT 1)"
+            ),
+            // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of
+            // the consumer's parked events for each scheduled retry.
+            Dialect::Postgres | Dialect::Sqlite => format!(
+                "(SELECT 1 FROM outbox_consumer_parked q WHERE {parked}
+                   AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id)
+                   ORDER BY q.aggregate_sequence LIMIT 1) IS NULL"
+            ),
+        };
         match self.order {
             RetryOrder::Sequence => format!("{is_active} AND {is_head}"),
             RetryOrder::Mixed => format!("{is_active} AND (p.ordering_key LIKE '{FOREIGN_PRODUCER}/%' OR {is_head})"),

@@ -3,6 +3,7 @@
 mod columns;
 mod format_0;
 mod galera;
+mod growth;
 mod lanes;
 mod log;
 mod mariadb;
