@@ -26,6 +26,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
+    history::sequence_index,
     producer::{SequenceRow, ensure_sequence_sql, lock_sequence},
     repair::audit_entry,
     timers::Owner,
@@ -301,11 +302,12 @@ impl AggregateErasure<'_> {
         let lock = if self.dialect == Dialect::MySql { "LOCK IN SHARE MODE" } else { "" };
         let [payload, headers, repaired] =
             ["e.payload", "e.headers", "r.payload"].map(|column| as_text(self.dialect, column));
+        let index = sequence_index(self.dialect);
         let sql = format!(
             "SELECT e.event_id, e.aggregate_type, e.aggregate_sequence, e.event_type, e.schema_version,
                {payload} AS payload, {headers} AS headers, r.kind, r.schema_version AS repaired_version,
                {repaired} AS repaired
-             FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+             FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
              WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence > $3 {filter}
                AND e.event_type <> '{}'
              ORDER BY e.aggregate_sequence LIMIT {PAGE_ROWS} {lock}",

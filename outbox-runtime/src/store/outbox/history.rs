@@ -123,6 +123,12 @@ impl Range {
     }
 }
 
+/// Returns the hint for a query on a range of one sequence. If the range is a large part of the log, MariaDB would
+/// otherwise read the sequence from one end.
+pub(super) fn sequence_index(dialect: Dialect) -> String {
+    dialect.force_index("outbox_events_sequence")
+}
+
 fn tiebreaker(dialect: Dialect) -> &'static str {
     if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" }
 }
@@ -352,8 +358,9 @@ pub(crate) async fn erasures_after(
     let dialect = Dialect::of(db)?;
     let content = "e.payload, COALESCE(e.headers, '{}')".to_owned();
     let columns = LogRow::columns(dialect, Route::Feed, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let index = sequence_index(dialect);
     let sql = format!(
-        "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON 1 = 0
+        "SELECT {columns} FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON 1 = 0
          WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence > $3 AND e.producer_id = $4
            AND e.event_type = 'outbox.erased' ORDER BY e.aggregate_sequence"
     );
@@ -388,8 +395,9 @@ pub(crate) async fn read_sequence(
     let newest = counter.get::<i64>(0)?.min(before.unwrap_or(i64::MAX).max(1) - 1);
     let content = "COALESCE(r.payload, e.payload), COALESCE(e.headers, '{}')".to_owned();
     let columns = LogRow::columns(dialect, Route::Feed, PayloadColumns { content, omitted: "NULL".to_owned() });
+    let index = sequence_index(dialect);
     let sql = format!(
-        "SELECT {columns} FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+        "SELECT {columns} FROM outbox_events e {index} LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
          WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_sequence <= $3
          ORDER BY e.aggregate_sequence DESC LIMIT $4"
     );

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::{
     ColIdx, DatabaseConnection, ExprTrait as _, JoinType, QueryResult, TryGetError,
-    sea_query::{Condition, Expr, Order, Query, SelectStatement},
+    sea_query::{
+        Condition, Expr, Order, Query, SelectStatement,
+        extension::mysql::{IndexHintScope, MySqlSelectStatementExt as _},
+    },
 };
 use uuid::Uuid;
 
@@ -230,9 +233,17 @@ async fn list_page(
     let order = || if is_descending { Order::Desc } else { Order::Asc };
     // Only the order of numbers has an index within a sequence.
     let by_number = is_one_sequence && is_descending;
-    let number = || Expr::col(("s", "aggregate_sequence"));
     let previous = if let Some(after) = filter.after.filter(|_| by_number) { find(db, after).await? } else { None };
     let previous = previous.filter(|event| Some(&event.sequence_id) == sequence_id.as_ref());
+    // MariaDB needs a hint to start in the middle of a long sequence, and a view cannot have one.
+    let needs_hint = dialect == Dialect::MySql && previous.is_some();
+    if needs_hint {
+        query.from_as("outbox_events", "n").force_index("outbox_events_sequence", IndexHintScope::All);
+        for column in ["event_id", "sequence_name", "sequence_id"] {
+            query.and_where(Expr::col(("n", column)).equals(("s", column)));
+        }
+    }
+    let number = || Expr::col((if needs_hint { "n" } else { "s" }, "aggregate_sequence"));
     query.and_where_option(previous.as_ref().map(|event| number().lt(event.aggregate_sequence)));
     let after = filter.after.filter(|_| previous.is_none()).map(|after| dialect.uuid(after));
     let range = Condition::all()

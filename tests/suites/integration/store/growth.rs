@@ -1,14 +1,23 @@
 //! The cost of an operation depends on the rows that it concerns, even if one aggregate has most of a table.
 
-use outbox_runtime::Consumer;
+use outbox_runtime::{
+    Consumer,
+    admin::{
+        erasure::{self, EraseOptions},
+        repair::Audit,
+        unstable::events::{self, EventFilter},
+    },
+};
 use outbox_test_support::{
     TestDb,
     consumer::{Broker, add, event, make_ledger},
     cost::cost,
+    fixtures::tally::Tally,
+    load::{FillSpec, fill},
     mysql_series,
     wait::within,
 };
-use sea_orm::ConnectionTrait as _;
+use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 const ROWS: i64 = 5_000;
 
@@ -50,4 +59,43 @@ async fn retry_poll_does_not_read_the_blocked_events(db: TestDb) {
         let rows = cost(&session, "outbox_consumer_parked", work).await;
         assert!(rows < ROWS / 10, "a poll read {rows} rows");
     }
+}
+
+#[databases(sqlite, mariadb)]
+async fn old_page_of_an_aggregate_does_not_read_the_newer_events(db: TestDb) {
+    fill(&db, FillSpec::new(1, 1, ROWS)).await;
+    let session = session(&db).await;
+    let scan = cost(&session, "outbox_events", session.count("SELECT max(size_bytes) FROM outbox_events")).await;
+    let middle = ROWS / 2;
+
+    let mut filter = EventFilter::default();
+    let history = async {
+        let page = Tally::history(&session.conn, 1, Some(middle + 2), 1).await.unwrap();
+        assert_eq!(page.entries[0].sequence, middle + 1);
+        filter.after = Some(page.entries[0].context.event_id);
+    };
+    let history = cost(&session, "outbox_events", history).await;
+    assert!(history < scan / 4, "a page of the history cost {history}, and a scan {scan}");
+
+    (filter.aggregate_type, filter.aggregate_id) = (Some("tally"), Some("1"));
+    let listing = async {
+        let page = events::list(&session.conn, &filter, 2).await.unwrap();
+        assert_eq!(page.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [middle, middle - 1]);
+    };
+    let listing = cost(&session, "outbox_events", listing).await;
+    assert!(listing < scan / 4, "a page of the listing cost {listing}, and a scan {scan}");
+}
+
+#[databases(mariadb)]
+async fn erasure_does_not_read_the_earlier_events_for_each_page(db: TestDb) {
+    const EVENTS: i64 = 2_000;
+    fill(&db, FillSpec::new(1, 1, EVENTS)).await;
+    let session = session(&db).await;
+    let audit = Audit::new("ada", "erasure request");
+    erasure::erase(&session.conn, "tally", "1", audit, EraseOptions::default()).await.unwrap();
+    // Unlike `cost`, this counts the index entries that the storage engine rejects.
+    let status = Statement::from_string(DbBackend::MySql, "SHOW SESSION STATUS LIKE 'Handler_icp_attempts'");
+    let row = session.conn.query_one_raw(status).await.unwrap().unwrap();
+    let entries: i64 = row.try_get_by_index::<String>(1).unwrap().parse().unwrap();
+    assert!(entries < 3 * EVENTS, "{entries} index entries were examined");
 }
