@@ -469,16 +469,24 @@ pub(crate) async fn list(
     let dialect = Dialect::of(db)?;
     let mut params = Params::default();
     let (after_name, after_key) = filter.after.unwrap_or_default();
-    let after_name = params.bind(after_name);
-    let after_key = params.bind(after_key);
+    let follows = if after_name.is_empty() {
+        "1 = 1".to_owned()
+    } else if filter.name == Some(after_name) {
+        // With a row comparison, PostgreSQL and SQLite would seek only by the name.
+        format!("saga_key > {}", params.bind(after_key))
+    } else {
+        let (after_name, after_key) = (params.bind(after_name), params.bind(after_key));
+        dialect.follows(["saga_name", "saga_key"], [&after_name, &after_key])
+    };
     let name = params.and("saga_name =", filter.name);
     let phase = params.and("phase =", filter.phase.map(|phase| phase.to_string()));
     let stuck = if filter.stuck { " AND stuck_since IS NOT NULL" } else { "" };
+    // MariaDB would sort all instances with that name if the order included it.
+    let order = if filter.name.is_some() { "saga_key" } else { "saga_name, saga_key" };
     let limit = params.bind(i64::from(limit));
     let sql = format!(
         "SELECT saga_name, saga_key, phase, step, substr(stuck_reason, 1, {}) AS stuck_reason, started_at, deadline
-         FROM outbox_consumer_sagas WHERE (saga_name, saga_key) > ({after_name}, {after_key})
-           {name}{phase}{stuck} ORDER BY saga_name, saga_key LIMIT {limit}",
+         FROM outbox_consumer_sagas WHERE {follows}{name}{phase}{stuck} ORDER BY {order} LIMIT {limit}",
         HIDDEN_REASON.len() + StoredError::MAX_STORED_CHARS
     );
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await

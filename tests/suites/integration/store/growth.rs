@@ -5,11 +5,12 @@ use outbox_runtime::{
     admin::{
         erasure::{self, EraseOptions},
         repair::Audit,
+        sagas::{self, SagaFilter},
         unstable::events::{self, EventFilter},
     },
 };
 use outbox_test_support::{
-    TestDb,
+    Kind, TestDb,
     consumer::{Broker, add, event, make_ledger},
     cost::cost,
     fixtures::tally::Tally,
@@ -98,4 +99,33 @@ async fn erasure_does_not_read_the_earlier_events_for_each_page(db: TestDb) {
     let row = session.conn.query_one_raw(status).await.unwrap().unwrap();
     let entries: i64 = row.try_get_by_index::<String>(1).unwrap().parse().unwrap();
     assert!(entries < 3 * EVENTS, "{entries} index entries were examined");
+}
+
+#[databases(sqlite, mariadb)]
+async fn page_of_sagas_does_not_read_the_other_pages(db: TestDb) {
+    let recursive = format!(
+        "WITH RECURSIVE r (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM r WHERE n + 1 < {ROWS}) SELECT n FROM r"
+    );
+    let series = if db.kind == Kind::MariaDb { mysql_series(ROWS) } else { recursive };
+    let now = db.by_kind("0", "now()", "UTC_TIMESTAMP(6)");
+    db.run(&format!(
+        "INSERT INTO outbox_consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
+         SELECT 'checkout', 10000 + n, 'running', 'charge', '{{}}', 1, {now} FROM ({series}) numbers"
+    ))
+    .await;
+    let session = session(&db).await;
+    let table = "outbox_consumer_sagas";
+    let scan = cost(&session, table, session.count("SELECT max(revision) FROM outbox_consumer_sagas")).await;
+    let later = (Some(("checkout", "14000")), ["14001", "14002"]);
+    let first = (None, ["10000", "10001"]);
+    for (name, (after, expected)) in [(None, later), (Some("checkout"), later), (Some("checkout"), first)] {
+        let mut filter = SagaFilter::default();
+        (filter.name, filter.after) = (name, after);
+        let page = async {
+            let page = sagas::list(&session.conn, &filter, 2).await.unwrap();
+            assert_eq!(page.iter().map(|saga| saga.key.as_str()).collect::<Vec<_>>(), expected);
+        };
+        let page = cost(&session, table, page).await;
+        assert!(page < scan / 4, "a page of {name:?} after {after:?} cost {page}, and a scan {scan}");
+    }
 }
