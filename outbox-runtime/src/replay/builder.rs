@@ -163,9 +163,11 @@ impl Replay {
                 local_types::declare(&db).await?;
             }
             Schema::Outbox.check_settings(&db).await?;
+            let is_for_feed = publisher.destination().is_database();
             let mut point = match start {
                 Start::Resume(text) => ResumePoint::decode(&text)?,
-                Start::New(selection) => {
+                Start::New(mut selection) => {
+                    selection.0.is_for_feed = is_for_feed;
                     let spec = replays::resolve(&db, selection.0).await?;
                     if spec.sequence_name.as_deref().is_some_and(is_shared_sequence)
                         && spec.sequence_id.as_ref().is_some_and(|id| id != SHARED_SEQUENCE_ID)
@@ -177,7 +179,7 @@ impl Replay {
                     ResumePoint { spec, range }
                 }
             };
-            point.spec.is_for_feed = publisher.destination().is_database();
+            point.spec.is_for_feed = is_for_feed;
             Runner::new(db, publisher, config, id, point, shutdown).run().await
         })
     }

@@ -83,8 +83,7 @@ impl ReplaySpec {
     /// Returns `AND` conditions on the publication of the event `e`, which is either recorded or close to its save.
     fn publication_filter(&self, params: &mut Params, dialect: Dialect) -> String {
         let Some(from) = self.published_from else { return String::new() };
-        let earliest_save = from.checked_sub_signed(TimeDelta::milliseconds(LATE_AFTER_MS)).unwrap_or(from);
-        let saved = params.bind(dialect.timestamp(earliest_save));
+        let saved = params.bind(dialect.timestamp(earliest_save(from)));
         let or_late = if self.is_for_feed {
             String::new()
         } else {
@@ -95,11 +94,39 @@ impl ReplaySpec {
     }
 }
 
+/// Returns the earliest time at which an event was recorded if it was published at `time` and was not late.
+fn earliest_save(time: DateTime<Utc>) -> DateTime<Utc> {
+    time.checked_sub_signed(TimeDelta::milliseconds(LATE_AFTER_MS)).unwrap_or(time)
+}
+
+/// Returns the earliest time at which one of the events that `route` has published since `time` was recorded.
+async fn first_recorded(
+    db: &DatabaseConnection,
+    route: Route,
+    time: DateTime<Utc>,
+) -> Result<DateTime<Utc>, StoreError> {
+    let punctual = earliest_save(time);
+    if route == Route::Feed {
+        return Ok(punctual);
+    }
+    let dialect = Dialect::of(db)?;
+    let sql = "SELECT min((SELECT e.recorded_at FROM outbox_events e WHERE e.event_id = u.event_id)) AS oldest_at
+               FROM outbox_published u WHERE u.published_at >= $1";
+    let late: Option<DateTime<Utc>> =
+        autocommit::fetch_one(db, &dialect.statement(sql, [dialect.timestamp(time)])).await?;
+    Ok(late.map_or(punctual, |late| late.min(punctual)))
+}
+
 /// Sets the sequence name of `spec`. The name is part of a resume point, because cleanup may delete the events that
 /// link it to the aggregate type.
+///
+/// The log has no index by the time of publication, so this also sets the time from which it must be read.
 pub(crate) async fn resolve(db: &DatabaseConnection, mut spec: ReplaySpec) -> Result<ReplaySpec, StoreError> {
     if let Some(aggregate_type) = &spec.aggregate_type {
         spec.sequence_name = Some(names::resolve(db, aggregate_type, spec.sequence_id.as_deref()).await?);
+    }
+    if let Some(time) = spec.published_from {
+        spec.recorded_from = spec.recorded_from.max(Some(first_recorded(db, spec.route(), time).await?));
     }
     Ok(spec)
 }
@@ -183,9 +210,20 @@ pub(crate) async fn find_gap(db: &DatabaseConnection, spec: &ReplaySpec) -> Resu
     let dialect = Dialect::of(db)?;
     let mut params = Params::default();
     let events = "FROM outbox_events e WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id";
-    let first = match spec.recorded_from.or(spec.published_from) {
-        Some(_) => format!("(SELECT MIN(e.aggregate_sequence) {events} {})", spec.event_filter(&mut params, dialect)),
-        None => spec.first_sequence.unwrap_or(1).to_string(),
+    let (first, tables) = if spec.recorded_from.or(spec.published_from).is_some() {
+        // Starting from the events avoids reading the sequences that have none in the period.
+        let filter = [spec.sequence_filter(&mut params, "e"), spec.event_filter(&mut params, dialect)].concat();
+        // The `+` makes SQLite follow the index by time, instead of the one that would save it the sort.
+        let plus = if dialect == Dialect::Sqlite { "+" } else { "" };
+        let tables = format!(
+            "(SELECT e.sequence_name, e.sequence_id, MIN(e.aggregate_sequence) AS low FROM outbox_events e
+              WHERE true {filter} GROUP BY {plus}e.sequence_name, e.sequence_id) f
+             {} outbox_sequences s ON s.sequence_name = f.sequence_name AND s.sequence_id = f.sequence_id",
+            dialect.ordered_join()
+        );
+        ("f.low".to_owned(), tables)
+    } else {
+        (spec.first_sequence.unwrap_or(1).to_string(), "outbox_sequences s".to_owned())
     };
     let last = spec.last_sequence.unwrap_or(i64::MAX);
     let sequences = spec.sequence_filter(&mut params, "s");
@@ -193,7 +231,7 @@ pub(crate) async fn find_gap(db: &DatabaseConnection, spec: &ReplaySpec) -> Resu
         "WITH selected AS (
            SELECT s.sequence_name, s.sequence_id, {first} AS low,
              CASE WHEN s.last_sequence < {last} THEN s.last_sequence ELSE {last} END AS high
-           FROM outbox_sequences s WHERE true {sequences}
+           FROM {tables} WHERE true {sequences}
          ), incomplete AS (
            SELECT s.* FROM selected s
            WHERE (SELECT count(*) {events} AND e.aggregate_sequence BETWEEN s.low AND s.high) <= s.high - s.low

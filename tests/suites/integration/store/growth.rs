@@ -1,5 +1,6 @@
 //! The cost of an operation depends on the rows that it concerns, even if one aggregate has most of a table.
 
+use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
     Consumer,
     admin::{
@@ -8,6 +9,7 @@ use outbox_runtime::{
         sagas::{self, SagaFilter},
         unstable::events::{self, EventFilter},
     },
+    replay::{Replay, ReplayError, Selection},
 };
 use outbox_test_support::{
     Kind, TestDb,
@@ -16,6 +18,8 @@ use outbox_test_support::{
     fixtures::tally::Tally,
     load::{FillSpec, fill},
     mysql_series,
+    publisher::Recorder,
+    retention::age,
     wait::within,
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
@@ -128,4 +132,34 @@ async fn page_of_sagas_does_not_read_the_other_pages(db: TestDb) {
         let page = cost(&session, table, page).await;
         assert!(page < scan / 4, "a page of {name:?} after {after:?} cost {page}, and a scan {scan}");
     }
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replay_of_recent_publications_does_not_read_the_older_log(db: TestDb) {
+    fill(&db, FillSpec::new(100, ROWS / 5, 5)).await;
+    fill(&db, FillSpec::new(1, 2, 3)).await;
+    db.run("DELETE FROM outbox_pending").await;
+    // Two days later, the events of two aggregates are published. Those of the second are late by a day.
+    age(&db, "outbox_events", "recorded_at", -48, "sequence_id = '1'").await;
+    age(&db, "outbox_events", "recorded_at", -24, "sequence_id = '2'").await;
+    db.run("INSERT INTO outbox_published (event_id) SELECT event_id FROM outbox_events WHERE sequence_id = '2'").await;
+    age(&db, "outbox_published", "published_at", -48, "1 = 1").await;
+    db.run(db.by_kind("ANALYZE", "ANALYZE", "ANALYZE TABLE outbox_events")).await;
+
+    let session = session(&db).await;
+    let selection = Selection::all().published_since(Utc::now() + TimeDelta::hours(47));
+    let scan = cost(&session, "outbox_events", session.count("SELECT max(size_bytes) FROM outbox_events")).await;
+    let preview = async {
+        assert_eq!(selection.count(&session.conn).await.unwrap(), 6);
+        selection.check_gaps(&session.conn).await.unwrap();
+    };
+    let preview = cost(&session, "outbox_events", preview).await;
+    assert!(preview < scan, "the preview cost {preview}, and a scan {scan}");
+
+    let recorder = Recorder::new();
+    Replay::publish(db.conn.clone(), selection.clone(), recorder.clone()).run().await.unwrap();
+    assert_eq!(recorder.log().len(), 6);
+    db.run("DELETE FROM outbox_events WHERE sequence_id = '2' AND aggregate_sequence = 2").await;
+    let gap = selection.check_gaps(&db.conn).await;
+    assert!(matches!(gap, Err(ReplayError::HistoryGap { expected: 2, found: Some(3), .. })), "{gap:?}");
 }
