@@ -82,9 +82,9 @@ pub(crate) fn remove_awaited<'a>(
     })
 }
 
-/// Returns whether `reason` is an added type whose earlier events need no rebuild, because the projection has been
-/// waiting for this release and has passed none of them.
-pub(crate) fn was_awaited<'a>(
+/// Returns whether `reason` is an added type whose earlier events need no rebuild, because the projection has
+/// passed none of them. It has been waiting for this release, or has not reached them yet.
+pub(crate) fn is_unread<'a>(
     instance: &'a Instance,
     record: &'a Record,
     reason: &'a RebuildReason,
@@ -93,7 +93,7 @@ pub(crate) fn was_awaited<'a>(
         let Instance { db, config, store, feed, .. } = instance;
         let (RebuildReason::AddedType { event_type: name }, Some(log)) = (reason, feed.get()) else { return Ok(false) };
         let Some(added_at) = record.coverage.handles_since(name) else { return Ok(false) };
-        if name == ANY_EVENT_TYPE || !record.unlinked.has_waited() || !config.logs.is_empty() {
+        if name == ANY_EVENT_TYPE || !config.logs.is_empty() {
             return Ok(false);
         }
         let recent = Search::new(added_at);

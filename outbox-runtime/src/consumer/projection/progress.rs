@@ -247,7 +247,7 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
     }
     let mut reasons = Vec::new();
     for reason in logs.find_unhandled(&added, before).await? {
-        if !unlinked::was_awaited(instance, before, &reason).await? {
+        if !unlinked::is_unread(instance, before, &reason).await? {
             reasons.push(reason);
         }
     }

@@ -167,6 +167,16 @@ async fn projection_needs_no_rebuild_for_the_types_that_it_has_awaited(db: TestD
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn projection_needs_no_rebuild_for_events_that_it_has_not_reached(db: TestDb) {
+    prepare(&db).await;
+    drop(release(&db, old(projection(&db))).await);
+    let _ = refund(&db, 1).await;
+
+    let _service = release(&db, new(projection(&db))).await;
+    assert_applied_in_order(&db).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_needs_a_rebuild_once_it_has_passed_the_type(db: TestDb) {
     prepare(&db).await;
     let service = release(&db, old(projection(&db))).await;

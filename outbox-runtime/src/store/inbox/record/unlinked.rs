@@ -118,10 +118,6 @@ impl UnlinkedTypes {
         self.deadlines.contains_key(event_type)
     }
 
-    pub(crate) fn has_waited(&self) -> bool {
-        self.deadlines.values().any(|deadline| deadline.until > BEGINNING)
-    }
-
     /// Begins a wait at `start`, or records that the type is not new. Keeps the decision of another instance.
     pub(crate) fn decide(&mut self, event: &Envelope, start: Option<DateTime<Utc>>) {
         if self.wait_at(event) != Wait::Undecided {
