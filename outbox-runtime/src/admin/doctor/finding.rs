@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::{
     admin::repair::Reason,
     db::StoreError,
-    store::inbox::record::ConsumerProgress,
+    store::inbox::record::{ConsumerProgress, MAX_WAIT},
     telemetry::{self, shell_word},
 };
 
@@ -78,8 +78,10 @@ impl Finding {
         };
         let remedy = match reason {
             Reason::NewerVersion => format!(
-                "deploy a release that handles the event's type and version; see {show}. Only if no release handles \
-                 that type any more, run `outbox consumers drop-type {quoted} TYPE --reason TEXT`"
+                "deploy a release that handles the event's type and version; see {show}. The wait at a new type that \
+                 no release has registered ends after {} minutes. Only if no release handles that type any more, run \
+                 `outbox consumers drop-type {quoted} TYPE --reason TEXT`",
+                MAX_WAIT.num_minutes()
             ),
             Reason::SequenceConflict => {
                 format!(

@@ -149,7 +149,7 @@ impl Mismatch {
             (format!("version {version} cannot rebuild: {refusal}"), remedy)
         } else {
             let remedy = "an unpaused projection attempts its rebuild about 30 seconds after the last instance of a \
-                          lower version has ended";
+                          lower version has ended; a rebuild in one transaction is shown only once it has committed";
             (format!("version {version} waits for version {}", self.awaited.unwrap_or(*stored)), remedy.to_owned())
         }
     }
