@@ -10,7 +10,7 @@ const STATE: &str = "tracestate";
 /// The limit of an event's header.
 const MAX_BYTES: usize = 1024;
 
-/// Returns the headers to send beside the event's attributes. Their values need no escaping.
+/// Returns the headers to send with the event's attributes. Their values need no escaping.
 pub(super) fn headers(event: &Envelope) -> impl Iterator<Item = (&'static str, &str)> {
     // `tracestate` means nothing without `traceparent`.
     [PARENT, STATE].into_iter().map_while(move |name| {

@@ -7,7 +7,7 @@
 //! so an event that was published in between cannot be lost.
 //!
 //! A failure rolls everything back. If the old rows do not include the failed event either, the rebuild commits the
-//! events before it, and the catch-up halts there. Otherwise the old rows stay, and the event is parked beside them, so
+//! events before it, and the catch-up halts there. Otherwise the old rows stay, and the event is parked, so
 //! that the usual repairs apply. It is also recorded as processed. An instance that continues with the old rows, after
 //! a rollback or an expired request, therefore drops it as a duplicate.
 

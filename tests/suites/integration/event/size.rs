@@ -103,7 +103,7 @@ async fn event_or_timer_above_the_limit_is_refused(db: TestDb) {
     assert_eq!(db.stored("parcels").await, [1; 4]);
 }
 
-/// Quotes are escaped twice on their way to MariaDB.
+/// Quotes are escaped twice in a statement for MariaDB.
 #[databases(extended(postgres, mariadb))]
 async fn largest_payload_fits_in_a_statement(db: TestDb) {
     fixtures::create_tables(&db).await;

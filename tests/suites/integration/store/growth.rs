@@ -139,7 +139,7 @@ async fn replay_of_recent_publications_does_not_read_the_older_log(db: TestDb) {
     fill(&db, FillSpec::new(100, ROWS / 5, 5)).await;
     fill(&db, FillSpec::new(1, 2, 3)).await;
     db.run("DELETE FROM outbox_pending").await;
-    // Two days later, the events of two aggregates are published. Those of the second are late by a day.
+    // Two days later, the events of two aggregates are published. The second one is a day late.
     age(&db, "outbox_events", "recorded_at", -48, "sequence_id = '1'").await;
     age(&db, "outbox_events", "recorded_at", -24, "sequence_id = '2'").await;
     db.run("INSERT INTO outbox_published (event_id) SELECT event_id FROM outbox_events WHERE sequence_id = '2'").await;
