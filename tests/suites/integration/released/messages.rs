@@ -24,8 +24,6 @@ fn messages_of_every_format_are_decoded_to_the_same_event() {
 fn messages_are_written_in_the_newest_format() {
     let newest = formats().pop().unwrap();
     for (file, written) in messages() {
-        // Format 1 wrote the same number without padding, and reads both forms.
-        let padded = read(newest, file).replace(r#""sequence": "7""#, r#""sequence": "0000000000000000007""#);
-        assert_eq!(written, serde_json::from_str::<Message>(&padded).unwrap(), "{file}");
+        assert_eq!(written, fixture(newest, file), "{file}");
     }
 }
