@@ -591,8 +591,10 @@ impl Processor {
         let config = &self.instance.config;
         // Asking the handlers may decode the payload, which the loop should not do for every event.
         let inspects_all = config.parks_unknown_types || config.event_types.contains(ANY_EVENT_TYPE);
-        if config.event_types.contains(event.event_type.as_str()) || !(inspects_all || self.handlers.is_unknown(event))
-        {
+        // A set without listed types may decide by the payload or the headers.
+        let is_undecided = config.has_unlisted_types && event.omitted_bytes().is_some();
+        let may_decode = || is_undecided || !self.handlers.is_unknown(event);
+        if config.event_types.contains(event.event_type.as_str()) || (!inspects_all && may_decode()) {
             Interest::Handled
         } else if inspects_all || event.event_type.starts_with("outbox.") {
             Interest::Inspected

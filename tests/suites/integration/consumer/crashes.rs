@@ -5,6 +5,7 @@ use std::{env, future::pending, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     consumer::effects::Effects,
+    event::{DecodeError, Envelope, EventSet},
     transport::{DatabaseTransport, StartFrom},
 };
 use outbox_test_support::{
@@ -139,6 +140,35 @@ async fn large_event_reaches_its_handler(db: TestDb) {
     let _billing = billing.start(new_transport(&db).source()).await.unwrap();
     until_applied(&db, "billing", 6).await;
     assert_eq!(db.rows("outbox_consumer_attempts").await, 0);
+}
+
+/// Selects events by their payload, and lists no types.
+struct WithNote(TallyEvent);
+
+impl EventSet for WithNote {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
+        raw.payload.get("note").ok_or_else(|| DecodeError::unknown_type(raw.event_type.as_str()))?;
+        Ok(TallyEvent::decode(raw)?.into_iter().map(Self).collect())
+    }
+}
+
+#[databases(sqlite)]
+async fn large_event_reaches_a_set_that_decides_by_the_payload(db: TestDb) {
+    create_tables(&db).await;
+    let billing = || {
+        Consumer::builder(db.conn.clone(), "billing")
+            .start_from(StartFrom::Beginning)
+            .on(async |event: WithNote, delivery: Delivery, tx: &Tx| record(event.0, delivery, tx).await)
+    };
+    // A catch-up would read the payload itself.
+    let running = billing().start(new_transport(&db).source()).await.unwrap();
+    db.until(r#"SELECT count(*) FROM outbox_consumer_registry WHERE record LIKE '%"stage":"live"%'"#, 1).await;
+    running.stop().await.unwrap();
+
+    let _ = open(&db, 1, 2).await;
+    enlarge_first_events(&db).await;
+    let _billing = billing().start(new_transport(&db).source()).await.unwrap();
+    until_applied(&db, "billing", 1).await;
 }
 
 /// The payload is not valid JSON, so parsing it would quarantine the event.
