@@ -208,6 +208,15 @@ fn isolate<'a>(
             // Each of the others will either end its attempt or miss a heartbeat.
             return Err(Setback::Blocked(SUSPECT_DELAY));
         }
+        let guard = if crashes >= limit {
+            admit(instance, None).await?
+        } else {
+            let consumer = &*instance.name;
+            tracing::warn!(consumer, %event_id, "event was running in several crashes; running it alone");
+            let guard = admit(instance, Some(event_id)).await?;
+            try_with_retry(instance, || row.begin_isolation(db, event_id)).await?.map_err(Setback::Rejected)?;
+            guard
+        };
         if crashes >= MAX_CRASHES {
             let failure = Failure::Unreadable(format!(
                 "the process crashed {crashes} times while handling only this event; check the handler for a stack \
@@ -215,12 +224,6 @@ fn isolate<'a>(
             ));
             *prior = PriorAttempt::Failed(FailedAttempt { info, failure });
         }
-        if crashes >= limit {
-            return Ok(admit(instance, None).await?);
-        }
-        tracing::warn!(consumer = &*instance.name, %event_id, "event was running in several crashes; running it alone");
-        let guard = admit(instance, Some(event_id)).await?;
-        try_with_retry(instance, || row.begin_isolation(db, event_id)).await?.map_err(Setback::Rejected)?;
         Ok(guard)
     })
 }

@@ -224,7 +224,12 @@ async fn process_until_committed(
         {
             break Err(abort);
         }
+        let had_failed = prior.failed().is_some();
         match retry.decide(setback, &mut prior, admission.is_isolated()).await {
+            // An outage has discarded the failure, so the crashes must be counted again before a handler runs.
+            Ok(Next::Attempt) if had_failed && prior.failed().is_none() && admission.is_isolated() => {
+                admission.leave(None).await;
+            }
             Ok(Next::Attempt | Next::RecordFailure) => {}
             Ok(Next::Protect(info, precaution)) => suspect = Some((info, precaution)),
             Ok(Next::Suspend { delay, rejection }) => {
