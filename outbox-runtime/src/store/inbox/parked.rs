@@ -469,10 +469,10 @@ impl ParkedEvents {
         let is_active = "(SELECT u.paused_at FROM outbox_consumer_registry u WHERE u.consumer_name = $1) IS NULL";
         let is_head = match dialect {
             // A correlated subquery cannot read a range, so a search for an earlier event would read all later ones.
+            // The index returns the head first. With `ORDER BY`, MySQL would sort all of the aggregate's events.
             Dialect::MySql => format!(
                 "p.event_id = (SELECT q.event_id FROM outbox_consumer_parked q
-                   FORCE INDEX (outbox_consumer_parked_order) WHERE {parked}
-                   ORDER BY q.aggregate_sequence, q.event_id LIMIT 1)"
+                   FORCE INDEX (outbox_consumer_parked_order) WHERE {parked} LIMIT 1)"
             ),
             // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of
             // the consumer's parked events for each scheduled retry.

@@ -98,8 +98,9 @@ async fn erasure_does_not_read_the_earlier_events_for_each_page(db: TestDb) {
     let session = session(&db).await;
     let audit = Audit::new("ada", "erasure request");
     erasure::erase(&session.conn, "tally", "1", audit, EraseOptions::default()).await.unwrap();
-    // Unlike `cost`, this counts the index entries that the storage engine rejects.
-    let status = Statement::from_string(DbBackend::MySql, "SHOW SESSION STATUS LIKE 'Handler_icp_attempts'");
+    // Unlike `cost`, MariaDB's counter includes the index entries that the storage engine rejects. MySQL has none.
+    let counter = if db.is_mysql().await { "Handler_read_next" } else { "Handler_icp_attempts" };
+    let status = Statement::from_string(DbBackend::MySql, format!("SHOW SESSION STATUS LIKE '{counter}'"));
     let row = session.conn.query_one_raw(status).await.unwrap().unwrap();
     let entries: i64 = row.try_get_by_index::<String>(1).unwrap().parse().unwrap();
     assert!(entries < 3 * EVENTS, "{entries} index entries were examined");
