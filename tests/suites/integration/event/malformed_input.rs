@@ -7,7 +7,7 @@ use outbox_runtime::{
     Envelope,
     event::{CloudEvents, EventDescriptor},
 };
-use proptest::{collection::btree_map, prelude::*, sample::select};
+use proptest::{collection::btree_map, prelude::*};
 use serde_json::{Map, Value};
 
 fn json() -> impl Strategy<Value = Value> {
@@ -108,11 +108,12 @@ proptest! {
 
     #[test]
     fn decoding_arbitrary_payload_does_not_panic(
-        event in select(EventDescriptor::all().collect::<Vec<_>>()),
         version in prop_oneof![0..8_u16, any::<u16>()],
         payload in json(),
     ) {
-        let result = (event.check)(&Envelope::new(event.event_type, version, payload));
-        prop_assert!(version <= event.latest_version || result.is_err());
+        for event in EventDescriptor::all() {
+            let result = (event.check)(&Envelope::new(event.event_type, version, payload.clone()));
+            prop_assert!(version <= event.latest_version || result.is_err());
+        }
     }
 }

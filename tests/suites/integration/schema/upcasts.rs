@@ -310,9 +310,8 @@ revision!(seconds_in_function:
 );
 revision!(date_in_json:
     #[event(type = "stepped", version = 2)] #[changed(in = 2, json = convert)] { count: u8, at: NaiveDate }
-    fn convert(mut old: Value, _: &EventContext) -> Result<Value, BoxError> {
-        old["at"] = json!(Utc::now().date_naive());
-        Ok(old)
+    fn convert(old: Value, _: &EventContext) -> Result<Value, BoxError> {
+        Ok(json!({ "count": old["count"], "at": Utc::now().date_naive() }))
     }
 );
 revision!(nested_random:
