@@ -16,7 +16,7 @@ use crate::{
     db::StoreError,
     event::{FOREIGN_PRODUCER, UNREADABLE_EVENT},
     store::{
-        cleanup::lease::log_retention_ms, inbox::registry::Registry, migrations::has_outbox, outbox::producer,
+        cleanup::retentions::log_retention_ms, inbox::registry::Registry, migrations::has_outbox, outbox::producer,
         stats::verify,
     },
 };

@@ -14,7 +14,10 @@ use super::{
 use crate::{
     db::{Dialect, Probe, StoreError, tick, with_deadlines, with_timeout},
     store::{
-        cleanup::lease::{CleanupTask, advertise_retention, watch_retention},
+        cleanup::{
+            lease::CleanupTask,
+            retentions::{advertise_retention, watch_retention},
+        },
         quiet::PROMISE,
         stats::database,
     },

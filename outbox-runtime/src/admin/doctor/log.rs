@@ -7,7 +7,7 @@ use crate::{
     db::StoreError,
     retention::policy::is_forever,
     store::{
-        cleanup::{lease::log_retention_ms, projections},
+        cleanup::{projections, retentions::log_retention_ms},
         outbox::local_types,
         stats::doctor,
     },

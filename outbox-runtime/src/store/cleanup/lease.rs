@@ -1,15 +1,19 @@
-//! Leases that let one process at a time run cleanup, and the retentions that it observes (`outbox_retentions`). Expiry
-//! and scheduling use the database clock.
+//! Leases that let one process at a time run cleanup.
 //!
-//! Every claim increments a fencing token, so a process that stalled and lost its lease cannot change anything.
+//! Every copy of a service could clean the log or an inbox, but would repeat the work of the others. Each such task
+//! therefore has a row with a lease and the time of the next pass, both by the database clock.
+//!
+//! A process may stall, and resume after another has taken its lease. Every claim therefore increments a fencing token,
+//! and a write with an old token changes nothing.
 
 use std::time::Duration;
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use uuid::Uuid;
 
+use super::retentions::longest_retention;
 use crate::{
-    db::{Dialect, Row as _, StoreError, Subquery, autocommit, dialect::millis, group_commit},
+    db::{Dialect, Row as _, StoreError, autocommit, dialect::millis},
     store::stats::subscriptions,
 };
 
@@ -24,51 +28,6 @@ const INBOX_TABLE: &str = "outbox_consumer_registry";
 
 /// Name of the task that cleans the event log. Inbox tasks are named after their consumer.
 const LOG_TASK: &str = "cleanup";
-
-/// Returns SQL for the longest retention of any live relay or service in milliseconds, or 0 if there is none.
-pub(crate) fn longest_retention(dialect: Dialect) -> String {
-    let now = dialect.now();
-    let greatest = dialect.greatest();
-    // Not a union, because MariaDB only uses cheap subqueries as the bound of an index scan.
-    format!(
-        "{greatest}((SELECT COALESCE(max(retention_ms), 0) FROM outbox_relays WHERE heartbeat_until > {now}),
-           (SELECT COALESCE(max(retention_ms), 0) FROM outbox_retentions WHERE heartbeat_until > {now}))"
-    )
-}
-
-/// Returns the [`longest_retention`], which is also 0 if `db` has no outbox.
-pub(crate) async fn log_retention_ms(db: &DatabaseConnection) -> Result<i64, StoreError> {
-    let dialect = Dialect::of(db)?;
-    if autocommit::query_one(db, &dialect.table_exists("outbox_retentions")).await?.is_none() {
-        return Ok(0);
-    }
-    let select = dialect.statement(format!("SELECT {}", longest_retention(dialect)), []);
-    autocommit::fetch_one(db, &select).await
-}
-
-/// Makes a retention apply to every process for `ttl`. Services with the same one share a row, so none releases it.
-pub(crate) async fn advertise_retention(
-    db: &DatabaseConnection,
-    retention_ms: i64,
-    ttl: Duration,
-) -> Result<(), StoreError> {
-    let dialect = Dialect::of(db)?;
-    let until = dialect.after("$2");
-    let sql = format!(
-        "INSERT INTO outbox_retentions (retention_ms, heartbeat_until) VALUES ($1, {until}) {}",
-        dialect.upsert("retention_ms", &["heartbeat_until"])
-    );
-    let values: [Value; 2] = [retention_ms.into(), millis(ttl).into()];
-    group_commit::execute_chore(db, &dialect.statement(sql, values)).await.map(drop)
-}
-
-/// Reports work if the advertisement of a retention is missing or has expired.
-pub(crate) fn watch_retention(dialect: Dialect, retention_ms: i64) -> Subquery {
-    let now = dialect.now();
-    let condition =
-        format!("NOT EXISTS (SELECT 1 FROM outbox_retentions WHERE retention_ms = $1 AND heartbeat_until > {now})");
-    Subquery::when(&condition, [retention_ms.into()])
-}
 
 /// One process's handle to the row that stores a cleanup lease.
 #[derive(Clone, Debug)]

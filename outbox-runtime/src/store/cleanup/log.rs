@@ -11,7 +11,8 @@ use sea_orm::{
 use uuid::Uuid;
 
 use super::{
-    lease::{CleanupLease, CleanupTask, longest_retention},
+    lease::{CleanupLease, CleanupTask},
+    retentions::longest_retention,
     scan::{Cursor, ExpiredBatch},
 };
 use crate::{

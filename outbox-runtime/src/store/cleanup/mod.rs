@@ -9,4 +9,5 @@ pub(crate) mod inbox;
 pub(crate) mod lease;
 pub(crate) mod log;
 pub(crate) mod projections;
+pub(crate) mod retentions;
 pub(crate) mod scan;

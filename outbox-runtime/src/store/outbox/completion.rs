@@ -18,7 +18,7 @@ use crate::{
         dialect::mysql::uuid_table,
         read_committed,
     },
-    store::cleanup::lease::longest_retention,
+    store::cleanup::retentions::longest_retention,
 };
 
 /// A publication is recorded if it follows the save by more than this, so that a replay can select the event.
