@@ -12,11 +12,9 @@ use crate::{
         Probe, StoreError, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient,
         with_timeout,
     },
+    event::redacted_error,
     notify::signal,
-    store::{
-        outbox::firing::{self, DueTimer, IfLocked, Sequence},
-        parked::redacted_error,
-    },
+    store::outbox::firing::{self, DueTimer, IfLocked, Sequence},
     telemetry::{chain, quiet},
 };
 

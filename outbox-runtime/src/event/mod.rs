@@ -86,10 +86,10 @@ pub(crate) use revert::{INVALID_CHANGE, remove_name};
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 #[cfg(feature = "_database")]
-#[doc(hidden)]
-pub use stored_error::StoredError;
-#[cfg(feature = "_database")]
 pub(crate) use stored_error::{ErrorKind, error_group};
+#[cfg(feature = "_database")]
+#[doc(hidden)]
+pub use stored_error::{StoredError, redacted_error};
 pub(crate) use upcaster::ExternalStep;
 pub use upcaster::UpcasterError;
 #[doc(hidden)]

@@ -159,6 +159,13 @@ impl StoredError {
     }
 }
 
+/// Returns the [redacted](StoredError::redacted) form of a publisher's or timer's error.
+///
+/// Such an error is never the library's explanation, so it is stored without a kind.
+pub fn redacted_error(event_type: Option<&str>, error: &str) -> String {
+    StoredError::without_kind(error).redacted(event_type)
+}
+
 /// Returns a hash that is the same for errors that differ only in IDs.
 ///
 /// An ID is any word with a digit or `@`, except a status or error code.

@@ -11,7 +11,7 @@ use super::schedule::{Missed, Schedule, catch_panic};
 use crate::{
     aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
     db::{Dialect, Probe, StoreError, Subquery, is_blocked_by_handler, with_timeout},
-    event::{EventOf, MISSED_HEADER},
+    event::{EventOf, MISSED_HEADER, redacted_error},
     notify::signal,
     store::{
         migrations::check_outbox,
@@ -20,7 +20,6 @@ use crate::{
             firing,
             recurring::{RecurringTimer, StoredOccurrence},
         },
-        parked::redacted_error,
         stats::verify,
     },
     telemetry::{chain, propagation, quiet},

@@ -51,7 +51,7 @@ use super::{
 };
 use crate::{
     db::StoreError,
-    event::{LOCAL_EVENT, SKIPPED_EVENT},
+    event::{LOCAL_EVENT, SKIPPED_EVENT, redacted_error},
     fault::{Mutation, is_mutated},
     store::{
         MAX_BUFFER_AGE,
@@ -62,7 +62,6 @@ use crate::{
             payloads::Page,
             pending::PendingRow,
         },
-        parked::redacted_error,
     },
     telemetry::{self, metrics},
     transport::PublishError,

@@ -26,15 +26,12 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::{Dialect, StoreError},
-    event::{Envelope, RECIPIENT_HEADER, REPLAY_HEADER},
+    event::{Envelope, RECIPIENT_HEADER, REPLAY_HEADER, redacted_error},
     fault::{FaultPoint, reach},
     rate_limiter::RateLimiter,
-    store::{
-        outbox::{
-            history::{self, LogRow, Range},
-            replays,
-        },
-        parked::redacted_error,
+    store::outbox::{
+        history::{self, LogRow, Range},
+        replays,
     },
     telemetry,
     transport::{BoxPublisher, PublishError, Publisher, publish_with_timeout},

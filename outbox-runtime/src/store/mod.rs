@@ -16,6 +16,7 @@ pub(crate) mod migrations;
 pub(crate) mod outbox;
 pub(crate) mod parked;
 pub(crate) mod parked_event;
+pub(crate) mod parked_selection;
 pub(crate) mod payload_scan;
 pub(crate) mod preview;
 pub(crate) mod quiet;

@@ -41,11 +41,7 @@ use crate::{
     db::autocommit,
     event::Envelope,
     notify::signal,
-    store::{
-        self,
-        outbox::names,
-        parked::{self, Selection},
-    },
+    store::{self, outbox::names, parked, parked_selection::Selection},
 };
 
 const MAX_REPORTED_ERRORS: usize = 100;

@@ -30,6 +30,7 @@ pub use crate::{
     event::{
         StoredError,
         headers::{MISSED_HEADER, tenant_of, tenant_prefix},
+        redacted_error,
     },
     settings::parse_duration,
     store::{
@@ -37,7 +38,6 @@ pub use crate::{
             attempts::{Attempt, attempts},
             documents::FailingDocument,
         },
-        parked::redacted_error,
         stats::{
             activity::{AuditEntry, Throughput},
             backlog::{Backlog, measure as backlog},

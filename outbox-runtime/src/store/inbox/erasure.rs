@@ -18,8 +18,7 @@ use super::{
 };
 use crate::{
     db::{Decode as _, FromRow, Row as _, StoreError, Subquery, Tx, autocommit},
-    event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, is_erasure, is_shared_sequence},
-    store::parked::error_group,
+    event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, error_group, is_erasure, is_shared_sequence},
 };
 
 const PASS_DELAY_MILLIS: &str = "300000";

@@ -21,7 +21,7 @@ use crate::{
         read_committed,
     },
     event::{ANY_EVENT_TYPE, ERASED_TEXT, Envelope},
-    store::{parked::Selection, parked_event::Reason, preview},
+    store::{parked_event::Reason, parked_selection::Selection, preview},
 };
 
 /// Returns the query for the event `$2`, unless it is only blocked by an earlier one.

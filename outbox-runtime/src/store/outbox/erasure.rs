@@ -35,10 +35,10 @@ use crate::{
     db::{ConnectionRef, Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
     event::{
         ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
-        erase_headers, erase_original, is_shared_sequence, with_tenant_prefix,
+        erase_headers, erase_original, error_group, is_shared_sequence, with_tenant_prefix,
     },
     sort::CollectMap as _,
-    store::{parked::error_group, preview::as_text},
+    store::preview::as_text,
 };
 
 const PAGE_ROWS: usize = 100;

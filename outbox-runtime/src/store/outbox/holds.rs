@@ -37,9 +37,8 @@ use crate::{
         dialect::mysql::uuid_table,
         read_committed,
     },
-    event::{ERASED_TEXT, Envelope, EventContext, Headers, SKIPPED_EVENT, is_reserved},
+    event::{ERASED_TEXT, Envelope, EventContext, Headers, SKIPPED_EVENT, error_group, is_reserved},
     fault::{FaultPoint, reach},
-    store::parked::error_group,
 };
 
 /// Identifies a sequence of events that must be published in order. Renaming an aggregate does not change its key.

@@ -14,8 +14,8 @@ use crate::{
     },
     event::{Envelope, Headers, StoredError, TENANT_HEADER, headers::tenant_of},
     store::{
-        parked::{Selection, TRACKED_TYPE},
         parked_event::ParkedEvent,
+        parked_selection::{Selection, TRACKED_TYPE},
         preview,
     },
 };
