@@ -34,8 +34,9 @@ pub use base::{
     status::{ConsumerStatus, Obstacle},
 };
 pub use delivery::{
-    handler::{BatchHandler, Handled, Handler, Next, OutcomeHandler, ResetHandler},
+    handler::{BatchHandler, Handler, OutcomeHandler, ResetHandler},
     index::{ExternalIndex, IndexWrite},
+    middleware::{Handled, Next},
 };
 
 pub use crate::store::inbox::instances::ConsumerState;

@@ -31,8 +31,10 @@ use crate::{
             status::{ConsumerStatus, StatusReporter},
         },
         delivery::{
-            handler::{BatchHandler, Handled, Handler, Handlers, Next, OutcomeHandler, ResetHandler, UnitResult},
+            dispatch::Handlers,
+            handler::{BatchHandler, Handler, OutcomeHandler, ResetHandler, UnitResult},
             index::ExternalIndex,
+            middleware::{Handled, Next},
             processor::Processor,
         },
         effects::Effects,

@@ -6,7 +6,7 @@ use crate::{
             config::{Config, ConsumerOptions, KindConfig, MAX_CONCURRENCY},
             error::ConsumerError,
         },
-        delivery::handler::Handlers,
+        delivery::dispatch::Handlers,
     },
     event::{ANY_EVENT_TYPE, EventDescriptor},
     transport::StartFrom,

@@ -20,9 +20,9 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
+    batch_call::BatchCall,
     batching::time_limit,
     eligibility,
-    handler::BatchCall,
     inbox::InboxTx,
     processor::{Processor, SpecialCase},
     timeout::holding_connection,

@@ -1,7 +1,9 @@
 //! The transactions that apply or park an event. Start with `processor`.
 
+mod batch_call;
 pub(crate) mod batching;
 pub(crate) mod bulk;
+pub(crate) mod dispatch;
 mod eligibility;
 pub(crate) mod erasure;
 pub(crate) mod first_sequence;
@@ -10,6 +12,7 @@ pub(crate) mod handler;
 pub(crate) mod inbox;
 pub(crate) mod index;
 pub(crate) mod isolation;
+pub(crate) mod middleware;
 pub(crate) mod payload;
 pub(crate) mod processor;
 pub(crate) mod refill;

@@ -23,10 +23,11 @@ use tracing::Instrument as _;
 
 use super::{
     batching::{BatchLimits, BatchSize},
+    dispatch::Handlers,
     erasure::{Rejection, rejection},
     first_sequence,
     gate::GATE,
-    handler::{Handlers, ResetFn},
+    handler::ResetFn,
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     sender::Sender,
     supersession::{self, Decision},
