@@ -1,8 +1,11 @@
 //! The transactions that apply or park an event. Start with `processor`.
 
+mod batch_attempt;
 mod batch_call;
+mod batchable;
 pub(crate) mod batching;
 pub(crate) mod bulk;
+pub(crate) mod burst;
 pub(crate) mod dispatch;
 mod eligibility;
 pub(crate) mod erasure;

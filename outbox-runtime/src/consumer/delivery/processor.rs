@@ -10,7 +10,7 @@
 //! and the attempt. An [`AttemptError`] tells whether the handler or the database is at fault, and a [`Setback`] adds
 //! whether a conflict occurred.
 //!
-//! `bulk` takes the same steps for several events at once.
+//! `batch_attempt` takes the same steps for several events at once.
 //!
 //! An interrupted handler's connection is closed, because a rollback does not release session locks.
 

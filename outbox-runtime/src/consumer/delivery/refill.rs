@@ -1,6 +1,6 @@
 //! Applies a projection's past events inside the transaction that has cleared its tables and its inbox.
 //!
-//! The steps are those of `bulk` for an event that continues its sequence, and those of `processor` for any other. A
+//! The steps are those of a batch for an event that continues its sequence, and those of `processor` for any other. A
 //! projection has no effects or sagas, and the first failure ends the transaction, so nothing is retried here.
 
 use std::{

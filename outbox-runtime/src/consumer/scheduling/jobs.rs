@@ -23,6 +23,7 @@ use crate::{
         },
         delivery::{
             bulk::Bulk,
+            burst::park_blocked,
             isolation::{self, Admission},
             payload,
             processor::Processor,
@@ -97,7 +98,7 @@ pub(crate) fn run(context: Arc<JobContext>, permit: Permit, job: Job) -> BoxFutu
             context.resources.throttle.refund();
             let complete = batch.deliveries.iter().take_while(|delivery| !delivery.lacks_payload());
             let events: Vec<_> = complete.map(UnackedDelivery::event).collect();
-            let outcomes = with_deadlines(Box::pin(Bulk::new(&context.processor).park_blocked(&events))).await;
+            let outcomes = with_deadlines(Box::pin(park_blocked(context.processor.instance(), &events))).await;
             let is_blocked = !outcomes.is_empty();
             let unprocessed = acknowledge(context.processor.instance(), vec![batch], vec![outcomes]).await;
             JobEnd { unprocessed, is_blocked, ..JobEnd::default() }
