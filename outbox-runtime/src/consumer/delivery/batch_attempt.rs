@@ -7,14 +7,18 @@
 //! needs one call. That call has no single cause, so the batch fails if it stores an event. Every other path calls the
 //! handler with one event, so retries and effects need no special case.
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
 use sea_orm::{ConnectionTrait as _, DbBackend, DbErr};
 use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
 use super::{
-    batch_call::BatchCall, batchable::batchable_prefix, batching::time_limit, inbox::InboxTx, processor::Processor,
+    batch_call::BatchCall,
+    batchable::{Batchable, batchable_prefixes},
+    batching::time_limit,
+    inbox::InboxTx,
+    processor::Processor,
     timeout::holding_connection,
 };
 use crate::{
@@ -66,13 +70,8 @@ impl<'a> BatchAttempt<'a> {
         is_default: bool,
     ) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let began_at = Instant::now();
-        let mut prefixes = Vec::with_capacity(groups.len());
-        let mut unhandled = HashSet::new();
-        let mut entry = None;
-        for events in groups {
-            let prefix = batchable_prefix(self.processor, tx, events, &mut entry, &mut unhandled).await;
-            prefixes.push(prefix.map_err(|_| BatchError::Failed)?);
-        }
+        let Batchable { mut prefixes, unhandled } =
+            batchable_prefixes(self.processor, tx, groups).await.map_err(|_| BatchError::Failed)?;
         let candidates = prefixes.clone();
         InboxTx::new(self.instance, tx)
             .record_batch(&mut prefixes, &unhandled)

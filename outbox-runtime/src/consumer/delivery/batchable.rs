@@ -15,36 +15,47 @@ use crate::{
     store::inbox::registry::Entry,
 };
 
-/// Returns the leading events whose special cases a batch supports, and adds the ones without a handler to
-/// `unhandled`. Reads `entry` when it is first needed.
-pub(super) async fn batchable_prefix(
+/// The events that may join a batch.
+pub(super) struct Batchable {
+    /// The leading events of each group.
+    pub(super) prefixes: Vec<Vec<Arc<Envelope>>>,
+    /// The IDs of the events that have no handler.
+    pub(super) unhandled: HashSet<Uuid>,
+}
+
+pub(super) async fn batchable_prefixes(
     processor: &Processor,
     tx: &Tx,
-    events: &[Arc<Envelope>],
-    entry: &mut Option<Entry>,
-    unhandled: &mut HashSet<Uuid>,
-) -> Result<Vec<Arc<Envelope>>, StoreError> {
-    let mut prefix = Vec::with_capacity(events.len());
-    for event in events {
-        for case in processor.special_cases(event) {
-            match case {
-                SpecialCase::UnknownType => {
-                    if entry.is_none() {
-                        *entry = Some(processor.instance().store.registry.get(tx).await?);
+    groups: &[Vec<Arc<Envelope>>],
+) -> Result<Batchable, StoreError> {
+    let mut prefixes = Vec::with_capacity(groups.len());
+    let mut unhandled = HashSet::new();
+    // Most batches have no unknown type, so the consumer's record is read only when it is first needed.
+    let mut entry: Option<Entry> = None;
+    for events in groups {
+        let mut prefix = Vec::with_capacity(events.len());
+        'events: for event in events {
+            for case in processor.special_cases(event) {
+                match case {
+                    SpecialCase::UnknownType => {
+                        if entry.is_none() {
+                            entry = Some(processor.instance().store.registry.get(tx).await?);
+                        }
+                        if entry.as_ref().is_some_and(|Entry { record, now, .. }| {
+                            record.needs_handler(&event.event_type) || !record.wait_at(event).is_over(*now)
+                        }) {
+                            break 'events;
+                        }
                     }
-                    if entry.as_ref().is_some_and(|Entry { record, now, .. }| {
-                        record.needs_handler(&event.event_type) || !record.wait_at(event).is_over(*now)
-                    }) {
-                        return Ok(prefix);
+                    SpecialCase::Unhandled => {
+                        unhandled.insert(event.context.event_id);
                     }
+                    _ => break 'events,
                 }
-                SpecialCase::Unhandled => {
-                    unhandled.insert(event.context.event_id);
-                }
-                _ => return Ok(prefix),
             }
+            prefix.push(Arc::clone(event));
         }
-        prefix.push(Arc::clone(event));
+        prefixes.push(prefix);
     }
-    Ok(prefix)
+    Ok(Batchable { prefixes, unhandled })
 }

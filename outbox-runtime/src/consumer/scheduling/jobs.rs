@@ -22,7 +22,7 @@ use crate::{
             types::{Abort, AggregateKey, Outcome, PriorAttempt, WorkItem},
         },
         delivery::{
-            bulk::Bulk,
+            bulk,
             burst::park_blocked,
             isolation::{self, Admission},
             payload,
@@ -269,7 +269,7 @@ async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> (V
         batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return (batches, None) };
     let processor = Arc::clone(processor);
-    let attempt = Box::pin(async move { Bulk::new(&processor).process_batch(groups).await });
+    let attempt = Box::pin(async move { bulk::process_batch(&processor, groups).await });
     let result = supervise(attempt).await.transpose();
     drop((tracked, guard));
     match result {

@@ -16,7 +16,7 @@ use crate::{
             probe::{Faults, Intervention, Observations},
             types::{Abort, Interest, Outcome, PriorAttempt, WorkItem},
         },
-        delivery::{bulk::Bulk, erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
+        delivery::{bulk, erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
             retry::{Next, Retry},
@@ -260,8 +260,7 @@ impl Stepper {
         let Instance { probe, status, .. } = self.instance();
         probe.begin(faults);
         loop {
-            let outcomes = Bulk::new(&self.processor)
-                .process_batch(vec![events.to_vec()])
+            let outcomes = bulk::process_batch(&self.processor, vec![events.to_vec()])
                 .await
                 .unwrap_or_default()
                 .pop()
