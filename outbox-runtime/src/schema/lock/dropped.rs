@@ -39,6 +39,15 @@ pub(super) fn check_reuse(file: &LockFile, descriptors: &[&EventDescriptor]) -> 
     ))
 }
 
+/// Reports the versions of an event type that is no longer declared, unless they were all dropped.
+pub(super) fn check_deleted(LockFile { event_type, versions, .. }: &LockFile) -> Option<String> {
+    let help = drop_help(event_type, *versions.keys().next_back()?);
+    Some(format!(
+        "`{event_type}` is locked and may have stored events, but is no longer declared; mark the struct `retired` \
+         instead of deleting it, or add `formerly = \"{event_type}\"` if the type was renamed\n{help}"
+    ))
+}
+
 pub(super) fn drop_help(event_type: &str, last: u16) -> String {
     format!(
         "help: if all events up to version {last} have expired, confirm that with this build's `outbox events check`, \

@@ -61,7 +61,21 @@ pub(super) fn refresh_metadata(
     problems
 }
 
-pub(super) fn redaction_problem(event_type: &str, version: u16, fields: &[String]) -> String {
+/// Checks that a version after `last_locked` redacts the data that its predecessors do, under whichever name.
+pub(super) fn check_new_version(
+    descriptors: &[&'static EventDescriptor],
+    declared: &BTreeMap<u16, DeclaredVersion>,
+    file: &LockFile,
+    last_locked: u16,
+) -> Option<String> {
+    let (&version, latest) = declared.last_key_value()?;
+    let earlier = file.versions.iter().filter(|(number, _)| (last_locked..version).contains(number));
+    let fields: BTreeSet<_> =
+        earlier.flat_map(|(&number, entry)| leaked_fields(descriptors, latest, number, entry)).collect();
+    (!fields.is_empty()).then(|| redaction_problem(&file.event_type, version, &Vec::from_iter(fields)))
+}
+
+fn redaction_problem(event_type: &str, version: u16, fields: &[String]) -> String {
     format!(
         "`{event_type}` version {version} would show redacted data in `{}`\n\
          help: list each field in `redact(…)`, under its latest name even if it was removed; to show it, run \
@@ -86,7 +100,7 @@ pub(super) fn revealed_fields(former: &[RedactionRule], entry: &LockEntry) -> Ve
 }
 
 /// Returns the visible fields of the latest version that an upcaster derives from a redacted field of `entry`.
-pub(super) fn leaked_fields(
+fn leaked_fields(
     descriptors: &[&'static EventDescriptor],
     latest: &DeclaredVersion,
     version: u16,

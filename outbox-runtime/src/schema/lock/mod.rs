@@ -3,6 +3,7 @@
 mod additions;
 mod aggregates;
 mod baseline;
+mod compatible;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(super) mod contracts;
 mod declared;
@@ -12,16 +13,20 @@ mod drafts;
 mod dropped;
 mod error;
 mod event_type;
+mod examples;
 mod exposure;
 mod file;
+mod findings;
 mod git;
 mod line_set;
 mod map_order;
 mod metadata;
+mod new_versions;
 mod patterns;
 mod probe;
 mod readers;
 mod schema_lock;
+mod schemas;
 mod upcasts;
 mod values;
 mod variants;

@@ -14,9 +14,10 @@ use super::{
     drafts::{Drafts, read_baseline},
     dropped::drop_help,
     error::LockError,
-    event_type::{Findings, LockOptions, check_event_type},
+    event_type::{LockOptions, check_event_type},
     exposure::{self, check_exposure},
     file::{LockFile, list_event_types},
+    findings::Findings,
     line_set::LineSet,
     readers::{Readers, check::ReaderCheck},
 };
