@@ -22,6 +22,9 @@ mod foreign;
 pub(crate) mod headers;
 #[cfg(feature = "_database")]
 pub(crate) mod local;
+#[cfg(any(feature = "_database", feature = "schema-lock"))]
+#[doc(hidden)]
+pub mod lock_file;
 mod payload;
 #[cfg(all(feature = "_database", feature = "testing"))]
 mod reader;

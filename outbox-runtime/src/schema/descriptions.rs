@@ -10,7 +10,7 @@ use super::{
 };
 
 /// Descriptions by the JSON Pointer of their subschema. The root has the empty pointer.
-pub(super) type Descriptions = BTreeMap<String, String>;
+type Descriptions = BTreeMap<String, String>;
 
 /// Returns the descriptions in `declared`, with their locations in its normalized form `locked`.
 ///

@@ -1,26 +1,26 @@
-//! Reading and writing of `<event type>.json`, which holds the schema, examples and samples of each version.
+//! Loads and saves the files of a lock directory.
+//!
+//! Developers review and merge these files, so an event type's file has sorted keys and one line for each sample value.
+//! Tests run concurrently, so a file is replaced atomically. The format itself is in `event/lock_file.rs`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     sync::atomic::{AtomicU32, Ordering},
 };
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{
     error::{conflict_problem, file_problem},
     git::has_conflict,
 };
+pub(super) use crate::event::lock_file::{LockEntry, Origin, RedactionRule, Sample, is_default};
 use crate::{
-    event::{EventDescriptor, emitted_structs},
-    schema::{
-        descriptions::Descriptions,
-        normalize::{normalize, sort_keys},
-    },
+    event::lock_file,
+    schema::normalize::{normalize, sort_keys},
 };
 
 /// The subdirectory for the lock files of readers.
@@ -28,162 +28,6 @@ pub(super) const READERS: &str = "readers";
 
 /// Keeps temporary file names unique within the process.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
-
-/// One version in a lock file: its JSON Schema, with additional keywords.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct LockEntry {
-    #[serde(flatten)]
-    pub(super) schema: Value,
-    /// The examples that the user has provided.
-    #[serde(skip_serializing_if = "is_default")]
-    pub(super) examples: Vec<Value>,
-    /// A generated example, which is used only if the user provides none.
-    #[serde(rename = "x-generated-example", deserialize_with = "present", skip_serializing_if = "is_default")]
-    pub(super) generated: Option<Value>,
-    /// Whether the schema was reconstructed from the changelog because a newer version existed when it was locked. Such
-    /// a schema may not match the stored payloads.
-    #[serde(rename = "x-from-changelog", skip_serializing_if = "is_default")]
-    pub(super) from_changelog: bool,
-    #[serde(rename = "x-descriptions", skip_serializing_if = "is_default")]
-    pub(super) descriptions: Descriptions,
-    /// The redaction rules, which the CLI interprets. `None` if they are unknown.
-    #[serde(rename = "x-redact", skip_serializing_if = "is_default")]
-    pub(super) redaction: Option<Vec<RedactionRule>>,
-    /// `to_text` writes these last, in a more compact layout.
-    #[serde(rename = "x-samples", skip_serializing)]
-    pub(super) samples: Vec<Sample>,
-    /// Counts the accepted changes to values, patterns and redaction rules, which a regenerated file lacks.
-    #[serde(rename = "x-accepted-changes", skip_serializing_if = "is_default")]
-    pub(super) accepted: u32,
-    /// Whether the user has accepted that this version can no longer be read.
-    #[serde(rename = "x-dropped", skip_serializing_if = "is_default")]
-    pub(super) is_dropped: bool,
-    /// Whether the user has accepted that this version cannot be erased.
-    #[serde(rename = "x-unerasable", skip_serializing_if = "is_default")]
-    pub(super) is_unerasable: bool,
-    /// The paths of the ordered maps whose loss of order the user has accepted.
-    #[serde(rename = "x-ordered-maps", skip_serializing_if = "is_default")]
-    pub(super) ordered_maps: BTreeSet<String>,
-    /// Only the file's last version is kept up to date.
-    #[serde(rename = "x-origin", skip_serializing_if = "is_default")]
-    pub(super) origin: Origin,
-}
-
-/// The facts about an event's declaration that the contract checks of other programs need.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
-#[serde(default)]
-pub(super) struct Origin {
-    /// The crate that declares the struct.
-    #[serde(rename = "crate")]
-    pub(super) crate_name: String,
-    /// Whether an aggregate in the program that wrote the file emits the struct.
-    #[serde(rename = "emitted", skip_serializing_if = "is_default")]
-    pub(super) is_emitted: bool,
-    /// Whether the event is withheld from brokers.
-    #[serde(rename = "local", skip_serializing_if = "is_default")]
-    pub(super) is_local: bool,
-    /// The oldest version whose readers can read the latest one, if they differ.
-    #[serde(rename = "compatible-with", skip_serializing_if = "is_default")]
-    pub(super) compatible: Option<u16>,
-    /// The current event type, in the file of a former one.
-    #[serde(rename = "renamed-to", skip_serializing_if = "is_default")]
-    pub(super) renamed_to: Option<String>,
-}
-
-impl Origin {
-    /// Describes `event` for the file of `event_type`, which is its current or a former name.
-    pub(super) fn of(event: &EventDescriptor, event_type: &str) -> Self {
-        let type_name = event.type_names.last().map(|name| name());
-        Self {
-            crate_name: event.rust_path.split("::").next().unwrap_or_default().to_owned(),
-            is_emitted: emitted_structs().any(|(_, emitted)| Some(emitted) == type_name),
-            is_local: event.local,
-            compatible: (event.compatible_version < event.latest_version).then_some(event.compatible_version),
-            renamed_to: (event.event_type != event_type).then(|| event.event_type.to_owned()),
-        }
-    }
-}
-
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// Keeps `null`, which is the payload of a unit struct.
-fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
-    Value::deserialize(deserializer).map(Some)
-}
-
-/// The stored form of a `Redaction`.
-#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum RedactionRule {
-    Fields(Vec<String>),
-    AllExcept(Vec<String>),
-}
-
-/// A payload and the values that it decodes to.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(try_from = "Map<String, Value>")]
-pub(super) struct Sample {
-    pub(super) payload: Value,
-    /// The value as the payload's own version and as the next. `None` if decoding or upcasting fails.
-    pub(super) values: BTreeMap<u16, Option<String>>,
-}
-
-impl TryFrom<Map<String, Value>> for Sample {
-    type Error = serde_json::Error;
-
-    fn try_from(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
-        let invalid = |problem| <serde_json::Error as serde::de::Error>::custom(format!("a sample has {problem}"));
-        let payload = fields.remove("payload").ok_or_else(|| invalid("no `payload`"))?;
-        let values = fields.into_iter().map(|(key, value)| {
-            let version = key.strip_prefix('v').and_then(|number| number.parse().ok());
-            Ok((version.ok_or_else(|| invalid("an unknown key"))?, serde_json::from_value(value)?))
-        });
-        Ok(Self { payload, values: values.collect::<Result<_, serde_json::Error>>()? })
-    }
-}
-
-impl Sample {
-    /// Puts the payload and each value on one line.
-    fn to_text(&self) -> String {
-        let values =
-            self.values.iter().map(|(version, value)| format!("\"v{version}\": {}", Value::from(value.clone())));
-        let lines: Vec<_> =
-            [format!("\"payload\": {}", sort_keys(self.payload.clone()))].into_iter().chain(values).collect();
-        format!("{{\n      {}\n    }}", lines.join(",\n      "))
-    }
-}
-
-impl LockEntry {
-    pub(super) fn payloads(&self) -> &[Value] {
-        if self.examples.is_empty() { self.generated.as_slice() } else { &self.examples }
-    }
-
-    /// Returns whether the version had a `redact` list when the file was written.
-    pub(super) fn is_sensitive(&self) -> bool {
-        // A version without a struct hides everything, even if it has no sensitive field.
-        self.redaction.iter().flatten().any(|rule| *rule != RedactionRule::AllExcept(Vec::new()))
-    }
-
-    /// Adds a sample without values for each payload that has none.
-    pub(super) fn add_samples(&mut self, payloads: Vec<Value>) {
-        for payload in payloads {
-            if !self.samples.iter().any(|sample| sample.payload == payload) {
-                self.samples.push(Sample { payload, values: BTreeMap::new() });
-            }
-        }
-    }
-
-    fn to_text(&self) -> Result<String, serde_json::Error> {
-        let text = serde_json::to_string_pretty(&sort_keys(serde_json::to_value(self)?))?;
-        let separator = if text == "{}" { "" } else { "," };
-        let open = text.strip_suffix('}').unwrap_or_default().trim_end();
-        let samples: Vec<_> = self.samples.iter().map(Sample::to_text).collect();
-        Ok(format!("{open}{separator}\n  \"x-samples\": [\n    {}\n  ]\n}}", samples.join(",\n    ")))
-    }
-}
 
 /// The lock file of one event type. A missing file is treated as empty.
 #[derive(Clone, Debug, PartialEq)]
@@ -197,7 +41,7 @@ pub(super) struct LockFile {
 
 impl LockFile {
     pub(super) fn empty(directory: &Path, event_type: &str) -> Self {
-        let path = directory.join(format!("{event_type}.json"));
+        let path = lock_file::path_of(directory, event_type);
         Self { event_type: event_type.to_owned(), path, versions: BTreeMap::new(), dropped: BTreeMap::new() }
     }
 
@@ -235,11 +79,27 @@ impl LockFile {
         // Format the outer object manually to keep the versions in numeric order.
         let mut versions = Vec::new();
         for (version, entry) in self.entries() {
-            let schema = entry.to_text().map_err(|error| file_problem(&self.path, error))?;
+            let schema = entry_text(entry).map_err(|error| file_problem(&self.path, error))?;
             versions.push(format!("  \"{version}\": {}", schema.replace('\n', "\n  ")));
         }
         write_text(&self.path, &format!("{{\n{}\n}}\n", versions.join(",\n")))
     }
+}
+
+fn entry_text(entry: &LockEntry) -> Result<String, serde_json::Error> {
+    let text = serde_json::to_string_pretty(&sort_keys(serde_json::to_value(entry)?))?;
+    let separator = if text == "{}" { "" } else { "," };
+    let open = text.strip_suffix('}').unwrap_or_default().trim_end();
+    let samples: Vec<_> = entry.samples.iter().map(sample_text).collect();
+    Ok(format!("{open}{separator}\n  \"x-samples\": [\n    {}\n  ]\n}}", samples.join(",\n    ")))
+}
+
+/// Puts the payload and each value on one line.
+fn sample_text(sample: &Sample) -> String {
+    let values = sample.values.iter().map(|(version, value)| format!("\"v{version}\": {}", Value::from(value.clone())));
+    let lines: Vec<_> =
+        [format!("\"payload\": {}", sort_keys(sample.payload.clone()))].into_iter().chain(values).collect();
+    format!("{{\n      {}\n    }}", lines.join(",\n      "))
 }
 
 /// Replaces a file atomically, so that concurrent tests never read a partial one.
@@ -266,7 +126,7 @@ pub(super) fn read_text(path: &Path) -> Result<Option<String>, String> {
 }
 
 fn parse_entries(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Error> {
-    let mut versions: BTreeMap<u16, LockEntry> = serde_json::from_str(text)?;
+    let mut versions = lock_file::parse(text)?;
     for entry in versions.values_mut() {
         // The file may have been edited, or written by a release that normalized less.
         entry.schema = normalize(entry.schema.take().try_into()?);
@@ -281,17 +141,8 @@ pub(super) fn list_event_types(directory: &Path) -> Result<Vec<String>, String> 
 
 /// Returns the sorted names of the JSON files in `directory`, without their extension.
 pub(super) fn list_json_files(directory: &Path) -> Result<Vec<String>, String> {
-    let io_error = |error: io::Error| file_problem(directory, error);
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(io_error(error)),
-    };
-    let mut types = Vec::new();
-    for entry in entries {
-        let name = entry.map_err(io_error)?.file_name();
-        types.extend(name.to_str().and_then(|name| name.strip_suffix(".json")).map(str::to_owned));
+    match lock_file::list(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result.map_err(|error| file_problem(directory, error)),
     }
-    types.sort_unstable();
-    Ok(types)
 }

@@ -10,7 +10,7 @@ use super::{
     file::{LockEntry, LockFile, Origin, RedactionRule},
 };
 use crate::{
-    event::{EventDescriptor, Redaction},
+    event::{EventDescriptor, Redaction, emitted_structs},
     schema::descriptions::extract_descriptions,
 };
 
@@ -55,10 +55,22 @@ pub(super) fn refresh_metadata(
         }
     }
     if let Some((entry, latest)) = file.versions.values_mut().next_back().zip(descriptors.last()) {
-        entry.origin = Origin::of(latest, event_type);
+        entry.origin = origin_of(latest, event_type);
     }
     problems.extend(unerasable.filter(|_| !is_accepted));
     problems
+}
+
+/// Describes `event` for the file of `event_type`, which is its current or a former name.
+pub(super) fn origin_of(event: &EventDescriptor, event_type: &str) -> Origin {
+    let type_name = event.type_names.last().map(|name| name());
+    Origin {
+        crate_name: event.rust_path.split("::").next().unwrap_or_default().to_owned(),
+        is_emitted: emitted_structs().any(|(_, emitted)| Some(emitted) == type_name),
+        is_local: event.local,
+        compatible: (event.compatible_version < event.latest_version).then_some(event.compatible_version),
+        renamed_to: (event.event_type != event_type).then(|| event.event_type.to_owned()),
+    }
 }
 
 /// Checks that a version after `last_locked` redacts the data that its predecessors do, under whichever name.

@@ -14,6 +14,7 @@ use crate::{
             declared::declared_versions,
             decode::read,
             file::{LockEntry, LockFile, Origin, list_event_types},
+            metadata::origin_of,
         },
         samples::{Rejection, generate},
     },
@@ -46,7 +47,7 @@ impl Produced {
         Some(Self {
             event_type: event.event_type.to_owned(),
             source: event.rust_path.to_owned(),
-            origin: Origin::of(event, event.event_type),
+            origin: origin_of(event, event.event_type),
             latest,
             versions: BTreeMap::from([(latest, entry)]),
         })
