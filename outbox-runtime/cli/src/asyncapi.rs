@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use outbox_runtime::{Envelope, event::CloudEvents};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, lock_file::LockEntry},
+};
 use schemars::{
     Schema,
     generate::SchemaSettings,
@@ -13,7 +16,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     error::CliError,
-    locked_schema::{self, LockedSchema},
+    locked_schema,
     options::LockFileArgs,
     output::{Output, with_fields},
     titles::{add_titles, set_title},
@@ -59,7 +62,7 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
         for (version, locked) in &versions {
             let key = format!("{event_type}.v{version}");
             let location = format!("#/components/schemas/{key}");
-            let mut payload = Value::Object(locked.keywords.clone());
+            let mut payload = locked.schema.clone();
             let name = add_titles(&mut payload, &event_type, *version, &mut titles);
             let data = json!({ "$ref": location });
             let mut message = json!({
@@ -106,9 +109,10 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
     Ok(Output::new(format!("{document:#}"), document))
 }
 
-fn examples(locked: &LockedSchema, body: impl Fn(&Value) -> Value) -> Value {
-    let payloads = if locked.examples.is_empty() { locked.generated.as_slice() } else { locked.examples.as_slice() };
-    payloads.iter().filter(|payload| !has_ref_key(payload)).map(|payload| json!({ "payload": body(payload) })).collect()
+fn examples(locked: &LockEntry, body: impl Fn(&Value) -> Value) -> Value {
+    // The payload of a unit struct is `null`, which shows nothing.
+    let payloads = locked.payloads().iter().filter(|payload| !payload.is_null() && !has_ref_key(payload));
+    payloads.map(|payload| json!({ "payload": body(payload) })).collect()
 }
 
 fn structured_example(event_type: &str, version: u16, payload: &Value) -> Value {
@@ -166,7 +170,7 @@ fn attributes(prefix: &str, event_type: &str, version: u16, data: Option<Value>)
 /// which AsyncAPI's schema format is based.
 ///
 /// References are resolved against the whole document, so they are prefixed with the schema's `location`.
-fn payload_schema(mut value: Value, locked: &LockedSchema, location: &str) -> Value {
+fn payload_schema(mut value: Value, locked: &LockEntry, location: &str) -> Value {
     for (pointer, text) in &locked.descriptions {
         if let Some(Ok(schema)) = value.pointer_mut(pointer).map(<&mut Schema>::try_from) {
             // Draft 7 ignores keywords beside `$ref`. The conversion would wrap the reference in `allOf`, for which

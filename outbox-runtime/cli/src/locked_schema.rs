@@ -1,65 +1,21 @@
 //! Validates and redacts payloads with schema lock files, for programs that do not link the event types.
-//!
-//! The files are read directly because `SchemaLock` requires the `schema-lock` feature.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
 use jsonschema::Validator;
 use outbox_runtime::{
     admin::unstable::StoredError,
-    event::{EventDescriptor, redacted, redacted_by_schema},
+    event::{
+        EventDescriptor,
+        lock_file::{self, LockEntry, RedactionRule},
+        redacted, redacted_by_schema,
+    },
 };
-use serde::{Deserialize, Serialize, de::IgnoredAny};
-use serde_json::{Map, Number, Value};
+use serde_json::{Number, Value};
 
 use super::{error::CliError, options::DisplayArgs};
 
 const REDACTED: &str = "[redacted]";
-
-/// One version in a lock file.
-#[derive(Deserialize)]
-pub(super) struct LockedSchema {
-    #[serde(default)]
-    pub(super) examples: Vec<Value>,
-    #[serde(rename = "x-generated-example")]
-    pub(super) generated: Option<Value>,
-    /// Descriptions by the JSON Pointer of their subschema.
-    #[serde(default, rename = "x-descriptions")]
-    pub(super) descriptions: BTreeMap<String, String>,
-    /// `None` if the sensitive fields are unknown.
-    #[serde(rename = "x-redact")]
-    pub(super) redaction: Option<Vec<RedactionRule>>,
-    #[serde(default, rename = "x-dropped")]
-    is_dropped: bool,
-    #[serde(default, rename = "x-origin")]
-    pub(super) origin: Origin,
-    // Only the lock test uses these keywords. They are listed to keep them out of `keywords`.
-    #[serde(default, rename = "x-samples")]
-    _samples: IgnoredAny,
-    #[serde(default, rename = "x-accepted-changes")]
-    _accepted: IgnoredAny,
-    #[serde(default, rename = "x-unerasable")]
-    _unerasable: IgnoredAny,
-    #[serde(default, rename = "x-ordered-maps")]
-    _ordered_maps: IgnoredAny,
-    #[serde(flatten)]
-    pub(super) keywords: Map<String, Value>,
-}
-
-/// The facts about an event's declaration. They are up to date only in a file's last version.
-#[derive(Default, Deserialize)]
-pub(super) struct Origin {
-    #[serde(default, rename = "local")]
-    pub(super) is_local: bool,
-}
-
-/// The stored form of the redaction rule of a version.
-#[derive(Deserialize, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(super) enum RedactionRule {
-    Fields(Vec<String>),
-    AllExcept(Vec<String>),
-}
 
 /// Returns the payload to print. Masks the fields that either the linked event type or the lock file marks as
 /// sensitive, and all values if neither has rules for this version.
@@ -74,10 +30,9 @@ pub(super) fn visible_payload(
     }
     let mut versions = locked_versions(event_type, display)?;
     let is_sensitive = has_rules(&versions);
-    let Some(LockedSchema { redaction: Some(rules), keywords, .. }) = versions.remove(&version) else {
+    let Some(LockEntry { redaction: Some(rules), schema, .. }) = versions.remove(&version) else {
         return Ok(redacted(event_type, version, payload));
     };
-    let schema = Value::Object(keywords);
     let is_valid = || validator(&schema).is_ok_and(|validator| validator.is_valid(payload));
     let visible = if EventDescriptor::find(event_type).is_some() || (is_sensitive && !is_valid()) {
         redacted(event_type, version, payload)
@@ -106,7 +61,7 @@ pub(super) fn visible_error(event_type: &str, error: &StoredError, display: &Dis
 }
 
 /// Returns no versions without `--schemas`, or if the event type has no lock file.
-fn locked_versions(event_type: &str, display: &DisplayArgs) -> Result<BTreeMap<u16, LockedSchema>, String> {
+fn locked_versions(event_type: &str, display: &DisplayArgs) -> Result<BTreeMap<u16, LockEntry>, String> {
     match &display.schemas {
         Some(directory) if event_types(directory)?.iter().any(|locked| locked == event_type) => {
             read(directory, event_type)
@@ -115,7 +70,7 @@ fn locked_versions(event_type: &str, display: &DisplayArgs) -> Result<BTreeMap<u
     }
 }
 
-fn has_rules(versions: &BTreeMap<u16, LockedSchema>) -> bool {
+fn has_rules(versions: &BTreeMap<u16, LockEntry>) -> bool {
     versions.values().any(|locked| locked.redaction.as_ref().is_some_and(|rules| !rules.is_empty()))
 }
 
@@ -160,8 +115,7 @@ pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> R
     let Some((version, locked)) = versions.pop_last() else {
         return Err(format!("the lock file of `{event_type}` contains no versions").into());
     };
-    let schema = Value::Object(locked.keywords);
-    let validator = validator(&schema)
+    let validator = validator(&locked.schema)
         .map_err(|error| format!("invalid locked schema for `{event_type}` version {version}: {error}"))?;
     // Mask all values, because an invalid payload may have a sensitive value in any field.
     let problems: Vec<String> = validator
@@ -176,27 +130,20 @@ pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> R
 
 /// Returns the event types that have a lock file, in sorted order.
 pub(super) fn event_types(directory: &Path) -> Result<Vec<String>, String> {
-    let failed = |error: std::io::Error| format!("failed to list the lock files in {}: {error}", directory.display());
-    let mut types = Vec::new();
-    for entry in fs::read_dir(directory).map_err(failed)? {
-        let name = entry.map_err(failed)?.file_name();
-        types.extend(name.to_str().and_then(|name| name.strip_suffix(".json")).map(str::to_owned));
-    }
-    types.sort_unstable();
-    Ok(types)
+    lock_file::list(directory)
+        .map_err(|error| format!("failed to list the lock files in {}: {error}", directory.display()))
 }
 
 /// Omits dropped versions, whose redaction rules are no longer updated.
-pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, LockedSchema>, String> {
-    let path = directory.join(format!("{event_type}.json"));
+pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, LockEntry>, String> {
+    let path = lock_file::path_of(directory, event_type);
     // The type of a parked event comes from the broker, and must not select a file elsewhere.
     if event_type.contains(std::path::is_separator) {
         return Err(format!("cannot find a lock file for `{event_type}`: the event type contains a path separator"));
     }
     let file = path.display();
     let text = fs::read_to_string(&path).map_err(|error| format!("failed to read lock file {file}: {error}"))?;
-    let mut versions: BTreeMap<u16, LockedSchema> =
-        serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))?;
+    let mut versions = lock_file::parse(&text).map_err(|error| format!("invalid lock file {file}: {error}"))?;
     versions.retain(|_, locked| !locked.is_dropped);
     Ok(versions)
 }

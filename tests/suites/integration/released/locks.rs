@@ -4,11 +4,16 @@ use std::{
     collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
+    process::ExitCode,
 };
 
 use outbox_runtime::schema::SchemaLock;
-use outbox_test_support::released::{directory, formats};
+use outbox_test_support::{
+    cli::run_cli,
+    released::{directory, formats},
+};
 use sea_orm::DatabaseConnection;
+use serde_json::Value;
 
 use super::{
     hotel::{
@@ -57,6 +62,19 @@ fn event_locks_are_accepted_and_enforced() {
         locks.replace("released.placed.json", r#""v1": "{ order_id: 3,"#, r#""v1": "{ order_id: 4,"#);
         let text = single_problem(locks.lock().check_events(locked_events()));
         assert!(text.starts_with("stored events of `released.placed` version 1 would be"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn command_line_exports_the_locked_schemas() {
+    for format in formats() {
+        let locks = copy(format, "schemas");
+        let (code, output) = run_cli(&["schema", "asyncapi", "--schemas", locks.path().to_str().unwrap()]).await;
+        assert_eq!(code, ExitCode::SUCCESS, "format {format}: {output}");
+        let document: Value = serde_json::from_str(&output).unwrap();
+        let schema = &document["components"]["schemas"]["released.placed.v1"];
+        assert!(schema["properties"]["order_id"].is_object(), "format {format}: {schema}");
+        assert_eq!(schema.get("x-from-changelog"), None, "format {format}");
     }
 }
 
