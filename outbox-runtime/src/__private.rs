@@ -21,7 +21,7 @@ use crate::{
     event::{BoxError, DecodeError, Envelope, Payload, UpcastFrom},
 };
 
-/// Lets tests enable deliberate bugs, change constants, and observe and stop a consumer that has no handle yet.
+/// Lets tests change constants, and observe and stop a consumer that has no handle yet.
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod test_hooks {
     use std::time::Duration;
@@ -29,13 +29,10 @@ pub mod test_hooks {
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
 
+    pub use crate::testing::clock::advance_clock;
     use crate::{
         consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
         transport::Source,
-    };
-    pub use crate::{
-        fault::{Mutation, enable_mutation},
-        testing::clock::advance_clock,
     };
 
     pub fn consumer_status(consumer: &ConsumerBuilder) -> watch::Receiver<ConsumerStatus> {

@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit integration examples)
 FULL_STAGES=(ui schema-pairs doctests minimal extended versions upgrade quickstart kafka aws clusters debezium search
-  browser crash-matrix crash-mutations drills randomized simulation fuzz features entities workspace loco asyncapi
+  browser crash-matrix mutations drills randomized simulation fuzz features entities workspace loco asyncapi
   deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
 
@@ -77,6 +77,7 @@ stage_lint() {
   tests/scripts/check-runner
   check_areas
   check_armed_faults
+  tests/scripts/check-mutations
   cargo fmt --all --check
   # The `features` stage lints the minimal build, which would check the runtime a second time.
   cargo clippy "${EVERYTHING[@]}" --exclude outbox-minimal-tests --all-targets -- -D warnings
@@ -343,9 +344,31 @@ stage_crash_matrix() {
   nextest 'test(::stage_crash_matrix)' --profile full --no-capture
 }
 
-stage_crash_mutations() {
+# Enters a copy of the checkout that has the deliberate bugs. It shares the compiled dependencies with the checkout.
+enter_mutated_copy() {
+  # A constant path allows incremental builds. The files keep their times, so that Cargo also reuses the macros.
+  local copy=$CARGO_TARGET_DIR/mutated
+  rm -rf "$copy"
+  git init --quiet "$copy"
+  git ls-files -z --cached --others --exclude-standard |
+    tar --create --format posix --ignore-failed-read --null --files-from - | tar --extract --directory "$copy"
+  cd "$copy" || exit
+  git apply --unidiff-zero tests/data/mutations.patch
+  # Cargo names artifacts after their settings and dependencies, but not after the workspace's path. Any unusual setting
+  # therefore keeps the patched library and its dependents apart from those of the checkout.
+  printf '\n[profile.test.package.outbox-runtime]\ncodegen-units = 255\n' >>Cargo.toml
+  # `--lib` would build the unit tests of every package. Cargo warns that two targets have this file.
+  printf '\n[[test]]\nname = "simulations"\npath = "src/lib.rs"\n' >>outbox-runtime/Cargo.toml
+}
+
+# Each test enables one bug at a time, and passes if a check detects it.
+stage_mutations() {
+  local targets=()
+  [[ $area ]] || targets=(--test={simulations,area_brokers,area_end_to_end})
+  tests/scripts/check-mutations
   require_services
-  nextest 'test(::stage_crash_mutations)' --profile full --no-capture
+  enter_mutated_copy
+  nextest 'test(::stage_mutations)' "${targets[@]}" --profile full --no-capture
 }
 
 stage_drills() {
@@ -534,12 +557,12 @@ stage_plain() {
   TMPDIR=$SCRATCH cargo test --quiet --locked --no-fail-fast
 }
 
-# Used by `-E` and `--area` without a stage. Omits the tests that need the servers of their own stage.
+# Used by `-E` and `--area` without a stage. Omits the tests that need the servers or the patch of their own stage.
 stage_filtered() {
   local PACKAGES=("${EVERYTHING[@]}")
   stage_build
   require_services
-  nextest 'not (test(::stage_kafka) | test(::stage_clusters) | test(::stage_debezium) | test(::stage_search))'
+  nextest 'not test(/::stage_(kafka|clusters|debezium|search|mutations)/)'
 }
 
 stage_coverage() {

@@ -10,7 +10,6 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     db::StoreError,
     event::Envelope,
-    fault::{Mutation, is_mutated},
     transport::{AckFuture, Incoming, SourceError},
 };
 
@@ -111,8 +110,7 @@ impl Buffer {
 
     pub(crate) fn first_unacknowledged(&self) -> Option<i64> {
         let state = self.state();
-        let delivered = state.delivered.first().filter(|_| !is_mutated(Mutation::CursorIgnoresDelivered));
-        state.queued.keys().next().into_iter().chain(delivered).min().copied()
+        state.queued.keys().next().into_iter().chain(state.delivered.first()).min().copied()
     }
 
     /// Drops the queued events of other slots.

@@ -1,17 +1,12 @@
 //! Fault injection for tests. Without the `testing` feature, all hooks are no-ops.
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "exported only with the `testing` feature"))]
 
-mod mutation;
+#[cfg(test)]
+pub(crate) mod mutation;
 mod point;
 #[cfg(feature = "testing")]
 mod registry;
 
-pub use mutation::Mutation;
-#[cfg(test)]
-pub(crate) use mutation::THREAD_MUTATION;
-#[cfg(feature = "testing")]
-pub use mutation::enable_mutation;
-pub(crate) use mutation::is_mutated;
 pub use point::FaultPoint;
 #[cfg(feature = "testing")]
 pub(crate) use registry::reach;

@@ -9,10 +9,7 @@ use hashbrown::{HashMap, HashSet};
 use uuid::Uuid;
 
 use super::types::BufferedEvent;
-use crate::{
-    fault::{Mutation, is_mutated},
-    store::outbox::{holds::SequenceKey, pending::PrefetchQuery},
-};
+use crate::store::outbox::{holds::SequenceKey, pending::PrefetchQuery};
 
 /// Keeps a batch from exceeding a publish timeout that its events would meet individually.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -164,9 +161,6 @@ impl Buffer {
         }
         let predecessor = queue.events.iter().rposition(|queued| queued.sequence() <= event.sequence());
         queue.events.insert(predecessor.map_or(0, |index| index + 1), event);
-        if is_mutated(Mutation::OrderByTime) {
-            queue.events.make_contiguous().sort_by_key(|event| event.envelope.context.occurred_at);
-        }
         queue.list(key, &mut self.ready);
     }
 

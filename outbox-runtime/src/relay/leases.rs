@@ -6,8 +6,7 @@
 //! publishes after four fifths of the lease.
 //!
 //! A relay that has lost a lane may still have publishes in flight for it. If it claimed the lane again at once, new
-//! publishes could overlap them. `Leases::next_claim` therefore omits that lane until they have finished. The
-//! simulation fails without this rule (`Mutation::ClaimWhilePublishing`).
+//! publishes could overlap them. `Leases::next_claim` therefore omits that lane until they have finished.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +16,7 @@ use super::{
     config::RelayConfig,
     types::{LeaseRenewal, Operation},
 };
-use crate::{
-    fault::{Mutation, is_mutated},
-    store::outbox::lanes::{Lease, RelayReport},
-};
+use crate::store::outbox::lanes::{Lease, RelayReport};
 
 #[derive(Debug)]
 pub(super) struct Leases {
@@ -98,9 +94,7 @@ impl Leases {
     }
 
     pub(super) fn may_publish(&self, lane: i16, now: Instant) -> bool {
-        self.owned
-            .get(&lane)
-            .is_some_and(|owned| !owned.is_draining && (now < owned.publish_until || is_mutated(Mutation::NoFence)))
+        self.owned.get(&lane).is_some_and(|owned| !owned.is_draining && now < owned.publish_until)
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
@@ -130,7 +124,6 @@ impl Leases {
     /// publish could put its outdated payload back among the events read under the new lease.
     pub(super) fn next_claim(&mut self, publishing: impl Iterator<Item = i16>, now: Instant) -> Option<Operation> {
         (self.phase == Phase::ClaimNext).then(|| {
-            let publishing = publishing.filter(|_| !is_mutated(Mutation::ClaimWhilePublishing));
             let except = self.owned.keys().copied().chain(publishing).collect();
             self.start(Operation::Claim { limit: self.share.saturating_sub(self.len()), except }, now)
         })
@@ -154,7 +147,7 @@ impl Leases {
     pub(super) fn on_renewed(&mut self, renewal: &LeaseRenewal, is_standby: bool, now: Instant) {
         let relays = usize::try_from(renewal.peers.active + 1).unwrap_or(usize::MAX).max(1);
         self.share = if is_standby { 0 } else { usize::from(self.lane_count).div_ceil(relays) };
-        let publish_until = self.publish_deadline(now);
+        let publish_until = self.publish_deadline();
         for (index, owned) in self.owned.values_mut().enumerate() {
             owned.publish_until = publish_until;
             owned.is_draining = index >= self.share;
@@ -164,7 +157,7 @@ impl Leases {
     }
 
     pub(super) fn on_claimed(&mut self, leases: &[Lease], now: Instant) {
-        let publish_until = self.publish_deadline(now);
+        let publish_until = self.publish_deadline();
         self.owned
             .extend(leases.iter().map(|&lease| (lease.lane, OwnedLane { lease, publish_until, is_draining: false })));
         self.phase = Phase::Idle;
@@ -173,10 +166,9 @@ impl Leases {
         }
     }
 
-    /// Returns until when a lease that was granted by a response at `now` allows publishing.
-    fn publish_deadline(&self, now: Instant) -> Instant {
-        let start = if is_mutated(Mutation::DeadlineFromResponse) { now } else { self.requested_at };
-        start + self.publish_window
+    /// Returns until when a lease that the last request obtained allows publishing.
+    fn publish_deadline(&self) -> Instant {
+        self.requested_at + self.publish_window
     }
 
     pub(super) fn on_released(&mut self) {

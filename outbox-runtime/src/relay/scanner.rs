@@ -24,7 +24,6 @@ use crate::{
     backoff::{Backoff, FailureBackoff},
     db::Dialect,
     event::EventContext,
-    fault::{Mutation, is_mutated},
     store::outbox::{
         holds::SequenceKey,
         payloads::Page,
@@ -124,7 +123,7 @@ impl Scanner {
     }
 
     pub(super) fn is_invalidated(&self, key: &SequenceKey) -> bool {
-        self.invalidated.contains(key) && !is_mutated(Mutation::NoScanInvalidation)
+        self.invalidated.contains(key)
     }
 
     /// Requests a scan as soon as possible, in addition to any that is running.
@@ -149,9 +148,7 @@ impl Scanner {
     /// Abandons the lane's pass and the lane's rows in a running read.
     pub(super) fn reset_lane(&mut self, lane: i16) {
         self.passes.remove(&lane);
-        if !is_mutated(Mutation::AcceptStaleScan) {
-            *self.generations.entry(lane).or_default() += 1;
-        }
+        *self.generations.entry(lane).or_default() += 1;
     }
 
     /// Discards the aggregate's rows in a running read.
@@ -444,11 +441,7 @@ struct PollSchedule {
 
 impl PollSchedule {
     fn new(config: &RelayConfig, now: Instant) -> Self {
-        let [min, max] = if is_mutated(Mutation::NoPolling) {
-            [Duration::from_hours(24); 2]
-        } else {
-            [config.poll_min, config.poll_max]
-        };
+        let (min, max) = (config.poll_min, config.poll_max);
         let interval = Backoff::new(min, max);
         Self { min, max, interval, due: now, debounce_until: now, is_requested: false, admitted_in_pass: 0 }
     }

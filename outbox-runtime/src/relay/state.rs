@@ -18,8 +18,7 @@
 //! ```
 //!
 //! The result of an operation can arrive after the relay has lost the lease under which it began. Another relay may
-//! have changed the lane since, so `RelayState::discard_stale` keeps that result from changing anything in memory. The
-//! simulation fails without this rule (`Mutation::AcceptStaleResults`).
+//! have changed the lane since, so `RelayState::discard_stale` keeps that result from changing anything in memory.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -52,7 +51,6 @@ use super::{
 use crate::{
     db::StoreError,
     event::{LOCAL_EVENT, SKIPPED_EVENT, redacted_error},
-    fault::{Mutation, is_mutated},
     store::{
         MAX_BUFFER_AGE,
         outbox::{
@@ -203,9 +201,6 @@ impl RelayState {
     /// The relay may have claimed the lane again and read the same events, which the old result must not affect. Reads
     /// are covered by their generation, which also changes when a lane is lost.
     fn discard_stale(&self, input: &mut Input) {
-        if is_mutated(Mutation::AcceptStaleResults) {
-            return;
-        }
         match input {
             Input::Completed(events, _) => events.retain(|event| self.is_current(event.lease)),
             Input::HeadsConfirmed(heads, _) => heads.retain(|(head, _)| self.is_current(head.lease)),
@@ -464,7 +459,7 @@ impl RelayState {
 
     /// Returns whether the database reported the lease's lane as `owned`, and abandons the lane if it did not.
     fn check_ownership(&mut self, lease: Lease, owned: &[i16]) -> bool {
-        let is_owned = owned.contains(&lease.lane) || is_mutated(Mutation::NoFence);
+        let is_owned = owned.contains(&lease.lane);
         if !is_owned && self.is_current(lease) {
             tracing::warn!(relay = %self.id, lane = lease.lane, "lease lost to another relay");
             self.status.lost_lanes += 1;
@@ -567,7 +562,7 @@ impl RelayState {
         sort_sequences(&mut page.rows);
         let checks = self.scanner.predecessor_checks(&scan, &page);
         // Shutdown resets every lane, so none of the rows will be admitted.
-        if checks.is_empty() || self.is_stopping() || is_mutated(Mutation::NoPredecessorCheck) {
+        if checks.is_empty() || self.is_stopping() {
             self.admit_scan(&scan, page, Vec::new(), now);
         } else {
             self.commands.push_back(Command::Database(Operation::CheckPredecessors(scan, page, checks)));
@@ -728,9 +723,6 @@ impl RelayState {
         let (key, events) = self.buffer.next(|lane| self.leases.may_publish(lane, now), probe_rank.as_ref())?;
         let lease = self.leases.get(key.lane)?;
         breaker.on_started(&key);
-        if is_mutated(Mutation::CompleteBeforePublish) {
-            self.acknowledge(&key, lease, &events, now);
-        }
         Some(Batch { key, lease, events, started_at: now })
     }
 

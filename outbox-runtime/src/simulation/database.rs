@@ -21,7 +21,7 @@ use crate::{
     },
     database_transport::buffer::Entry,
     event::Envelope,
-    fault::{Mutation, is_mutated},
+    fault::mutation::is_mutated,
     store::{
         inbox::{
             Evidence,
@@ -103,7 +103,7 @@ impl Heartbeat {
         if self.is_quiet() {
             self.challenged_at = Some(now());
         }
-        if !is_mutated(Mutation::ChallengeKeepsDate) {
+        if !is_mutated("ChallengeKeepsDate") {
             self.written_at = self.last_beat();
         }
         (self.expires_at, self.quiet_until) = (now() + ttl, None);
@@ -235,7 +235,7 @@ impl Database {
         let Some(row) = self.subscribers.get_mut(&(cursor.instance_id, cursor.slots)) else { return };
         let is_allowed = match promise {
             Promise::First => row.until > now(),
-            Promise::Renewal => row.is_quiet() || is_mutated(Mutation::UnconditionalRenewal),
+            Promise::Renewal => row.is_quiet() || is_mutated("UnconditionalRenewal"),
         };
         if is_allowed {
             (row.until, row.is_quiet, row.was_promised) = (now() + PROMISE, true, true);
@@ -275,7 +275,8 @@ impl Database {
     }
 
     pub(super) fn has_feed_reader(&self) -> bool {
-        self.feed_readers.iter().any(|id| self.instances[id].expires_at > now())
+        !is_mutated("SwitchIgnoresFeedReaders")
+            && self.feed_readers.iter().any(|id| self.instances[id].expires_at > now())
     }
 
     pub(super) fn lease(&self, id: i64) -> Lease {
@@ -308,7 +309,7 @@ impl Database {
         let row = self.instances.get_mut(&id).unwrap();
         let is_allowed = match promise {
             Promise::First => !row.is_stopped(),
-            Promise::Renewal => row.is_quiet() || is_mutated(Mutation::UnconditionalRenewal),
+            Promise::Renewal => row.is_quiet() || is_mutated("UnconditionalRenewal"),
         };
         if is_allowed {
             (row.written_at, row.quiet_until, row.expires_at) = (now(), Some(now() + PROMISE), now() + PROMISE + LEASE);
@@ -357,11 +358,17 @@ impl Database {
             verdict != LowerVersions::Silent || challenges.max().is_none_or(|at| now() - at > window),
             "silence: a row counts as silent for a time in which it was quiet"
         );
+        if verdict == LowerVersions::Present && is_mutated("ResetIgnoresLowerVersions") {
+            return LowerVersions::Stopped;
+        }
         verdict
     }
 
     pub(super) fn claim(&mut self, id: i64) {
-        if self.lease(id) == Lease::Free && self.record.projection.is_claimable_by(self.instances[&id].version) {
+        if self.lease(id) == Lease::Free
+            && (self.record.projection.is_claimable_by(self.instances[&id].version)
+                || is_mutated("ClaimIgnoresVersion"))
+        {
             self.take_over(id);
         }
     }

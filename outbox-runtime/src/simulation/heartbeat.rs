@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     db::tick::CHORE_INTERVAL,
+    fault::mutation::is_mutated,
     store::{
         inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL},
         quiet::{Company, Promise, Quietness},
@@ -31,7 +32,7 @@ pub(super) async fn repeat(process: &Process<'_>) {
             () = sleep_until(wake_at) => {}
             reading = probe.next() => {
                 let company = reading.map(|reading| reading.company);
-                must_challenge |= Company::needs_challenge(company);
+                must_challenge |= Company::needs_challenge(company) && !is_mutated("ChallengeOnlyAtStart");
                 if quietness.observe(company) {
                     written = None;
                 }

@@ -16,6 +16,7 @@ use crate::{
         },
         scheduling::state::Origin,
     },
+    fault::mutation::is_mutated,
     store::{
         inbox::{
             instances::ConsumerState,
@@ -98,7 +99,8 @@ impl Lifecycle<'_> {
                 let unread = process.query(|db| Segment::Feed { next: db.floor, end: db.end() }).await?;
                 let leave = |db: &mut Database| {
                     if db.record.input().subscription().is_some() && process.config.has_version_of(&db.record) {
-                        db.record.leave_feed(once(PRODUCER.into()), Some(vec![unread]), BEGINNING);
+                        let unread = if is_mutated("SwitchDropsUnread") { Vec::new() } else { vec![unread] };
+                        db.record.leave_feed(once(PRODUCER.into()), Some(unread), BEGINNING);
                     }
                 };
                 self.update(leave).await?;

@@ -42,7 +42,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use crate::{
     consumer::base::config::Config,
     db::tick::CHORE_INTERVAL,
-    fault::{Mutation, THREAD_MUTATION},
+    fault::mutation::MUTATION,
     store::{inbox::states::Order, outbox::cursors::Cursor, quiet::Promise},
 };
 
@@ -702,46 +702,57 @@ fn a_seed_determines_the_whole_run() {
     (0..3).for_each(|seed| assert_eq!(delays(seed), delays(seed), "seed {seed}"));
 }
 
+/// Checks that `test` fails with a message that starts with `expected` while the deliberate bug is enabled.
+fn assert_detects(mutation: &'static str, test: fn(), expected: &str) {
+    MUTATION.set(Some(mutation));
+    let message = first_failure(100, test).unwrap_or_default();
+    MUTATION.set(None);
+    assert!(message.starts_with(expected), "{mutation} was not detected as expected: {message}");
+}
+
 mod stage_extended {
     use super::*;
 
     #[test]
     #[ignore = "use `tests/run extended`"]
-    fn removing_a_rule_violates_an_invariant() {
-        let random: fn() = || drop(Scenario::random().run());
-        let backlog = backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall;
+    fn bug_in_a_model_violates_an_invariant() {
+        let switch = switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds;
+        let canary_on_a_broker = canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed;
         let late_promise = peer_takes_over_from_an_instance_that_becomes_quiet_after_its_start_and_dies;
         let frozen_beside_canary = canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes;
         let late_renewal = instance_that_thaws_after_a_challenge_answers_it_although_its_renewal_is_due;
-        for (mutation, test, expected) in [
-            (Mutation::CursorIgnoresDelivered, random, "cursor"),
-            (Mutation::LeaveKeepsAssignment, random, "assignment"),
-            (Mutation::LeaveKeepsWaits, random, "waits"),
-            (Mutation::NoBufferExpiry, backlog, "expired"),
-            (Mutation::NoStall, peer_takes_over_from_a_stalled_or_frozen_instance, "delay"),
-            (Mutation::JoinKeepsAssignmentId, backlog, "the driver would spin"),
-            (Mutation::NoCatchUp, peer_continues_the_catch_up_of_a_killed_instance, "order"),
-            (Mutation::NoLease, peer_takes_over_from_a_stalled_or_frozen_instance, "lease"),
-            (Mutation::NoTakeover, peer_continues_the_catch_up_of_a_killed_instance, "delay"),
-            (Mutation::ResetStaysLive, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
-            (Mutation::TurnIgnoresGeneration, idle_instances_finish_an_abandoned_rebuild_after_one_lease, "delay"),
-            (Mutation::ClaimIgnoresVersion, claim_that_arrives_after_a_change_of_version_fails, "version"),
-            (Mutation::ResetIgnoresLowerVersions, aborted_rollout_clears_nothing, "version"),
-            (Mutation::SwitchDropsUnread, switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds, "delay"),
-            (
-                Mutation::SwitchIgnoresFeedReaders,
-                canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed,
-                "canary",
-            ),
-            (Mutation::ChallengeOnlyAtStart, late_promise, "delay"),
-            (Mutation::IgnoreChallenge, frozen_beside_canary, "reset"),
-            (Mutation::ChallengeKeepsDate, frozen_beside_canary, "silence"),
-            (Mutation::UnconditionalRenewal, late_renewal, "quiet"),
-            (Mutation::UnconditionalRenewal, promise_that_arrives_after_a_challenge_or_a_stop_changes_nothing, "quiet"),
-        ] {
-            THREAD_MUTATION.set(Some(mutation));
-            let message = first_failure(100, test).unwrap_or_default();
-            assert!(message.starts_with(expected), "{mutation:?} was not detected as expected: {message}");
+        assert_detects("ClaimIgnoresVersion", claim_that_arrives_after_a_change_of_version_fails, "version");
+        assert_detects("ResetIgnoresLowerVersions", aborted_rollout_clears_nothing, "version");
+        assert_detects("SwitchDropsUnread", switch, "delay");
+        assert_detects("SwitchIgnoresFeedReaders", canary_on_a_broker, "canary");
+        assert_detects("ChallengeOnlyAtStart", late_promise, "delay");
+        assert_detects("ChallengeKeepsDate", frozen_beside_canary, "silence");
+        for test in [late_renewal, promise_that_arrives_after_a_challenge_or_a_stop_changes_nothing] {
+            assert_detects("UnconditionalRenewal", test, "quiet");
         }
+    }
+}
+
+mod stage_mutations {
+    use super::*;
+
+    #[test]
+    #[ignore = "use `tests/run mutations`"]
+    fn removing_a_rule_violates_an_invariant() {
+        let random: fn() = || drop(Scenario::random().run());
+        let backlog = backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_stall;
+        let abandoned_rebuild = idle_instances_finish_an_abandoned_rebuild_after_one_lease;
+        assert_detects("CursorIgnoresDelivered", random, "cursor");
+        assert_detects("LeaveKeepsAssignment", random, "assignment");
+        assert_detects("LeaveKeepsWaits", random, "waits");
+        assert_detects("NoBufferExpiry", backlog, "expired");
+        assert_detects("NoStall", peer_takes_over_from_a_stalled_or_frozen_instance, "delay");
+        assert_detects("JoinKeepsAssignmentId", backlog, "the driver would spin");
+        assert_detects("NoCatchUp", peer_continues_the_catch_up_of_a_killed_instance, "order");
+        assert_detects("NoLease", peer_takes_over_from_a_stalled_or_frozen_instance, "lease");
+        assert_detects("NoTakeover", peer_continues_the_catch_up_of_a_killed_instance, "delay");
+        assert_detects("ResetStaysLive", abandoned_rebuild, "delay");
+        assert_detects("TurnIgnoresGeneration", abandoned_rebuild, "delay");
+        assert_detects("IgnoreChallenge", canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes, "reset");
     }
 }

@@ -21,6 +21,7 @@ use crate::{
     consumer::{base::config::Config, instance::presence::Presence},
     database_transport::{buffer::Buffer, options::Options, subscriber::Subscriber},
     db::tick::{CHORE_INTERVAL, PERIOD},
+    fault::mutation::is_mutated,
     store::{inbox::instances::ConsumerState, quiet::Company},
     transport::ConsumerInfo,
 };
@@ -262,7 +263,7 @@ impl<'a> Process<'a> {
             let company = Some(progress.company(self.id));
             let must_answer = subscriber.quietness.observe(company);
             next_expiry = if must_answer { Duration::ZERO } else { next_expiry.min(progress.next_expiry) };
-            if Company::needs_challenge(company) {
+            if Company::needs_challenge(company) && !is_mutated("ChallengeOnlyAtStart") {
                 self.query(|db| db.challenge_cursors(Some(self.id))).await?;
             }
         }

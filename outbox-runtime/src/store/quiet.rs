@@ -17,8 +17,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::fault::{Mutation, is_mutated};
-
 /// How long a promise lasts. It leaves two minutes for a renewal among the [chores](crate::db::tick::CHORE_INTERVAL).
 pub(crate) const PROMISE: Duration = Duration::from_mins(12);
 /// How long an instance must be idle before its promise. Frequent events would otherwise add writes.
@@ -56,7 +54,7 @@ impl Company {
     ///
     /// A challenge at startup is not enough, because a promise can arrive just after it.
     pub(crate) fn needs_challenge(company: Option<Self>) -> bool {
-        company.is_none_or(|company| company == Self::QuietPeer) && !is_mutated(Mutation::ChallengeOnlyAtStart)
+        company.is_none_or(|company| company == Self::QuietPeer)
     }
 }
 
@@ -111,7 +109,7 @@ impl Quietness {
     /// ended, in which case the owner must write a heartbeat at once.
     pub(crate) fn observe(&mut self, company: Option<Company>) -> bool {
         self.is_alone = company.is_some_and(|company| company <= Company::Quiet);
-        let has_ended = self.is_quiet() && company != Some(Company::Quiet) && !is_mutated(Mutation::IgnoreChallenge);
+        let has_ended = self.is_quiet() && company != Some(Company::Quiet);
         if has_ended {
             (self.idle_since, self.renew_at) = (None, None);
         }

@@ -11,8 +11,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::{sync::Notify, time::Instant};
 
-use crate::fault::{Mutation, is_mutated};
-
 /// Written by one instance of a consumer, and read by the database transport.
 #[derive(Debug, Default)]
 pub(crate) struct Assignment(Mutex<State>);
@@ -29,14 +27,14 @@ impl Assignment {
     /// Starts a new assignment, which ends the current one.
     pub(crate) fn join(&self) {
         let mut state = self.state();
-        state.id += u64::from(!is_mutated(Mutation::JoinKeepsAssignmentId));
+        state.id += 1;
         state.is_held = true;
         state.reader.notify_one();
     }
 
     pub(crate) fn leave(&self) {
         let mut state = self.state();
-        state.is_held &= is_mutated(Mutation::LeaveKeepsAssignment);
+        state.is_held = false;
         state.reader.notify_one();
     }
 

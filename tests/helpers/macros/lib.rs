@@ -11,7 +11,7 @@ use syn::{
 
 /// The stages that have tests of their own. `tests/scripts/stages.sh` must run each of them.
 const STAGES: [&str; 8] =
-    ["extended", "kafka", "clusters", "debezium", "search", "crash_matrix", "crash_mutations", "drills"];
+    ["extended", "kafka", "clusters", "debezium", "search", "crash_matrix", "mutations", "drills"];
 
 /// Defines one test for each listed database: `sqlite`, `postgres` or `mariadb`.
 ///

@@ -31,9 +31,8 @@ use crate::{
             shared::{Instance, Turn},
         },
     },
-    db::{StoreError, Tx, default_options},
+    db::{StoreError, Tx},
     event::{Envelope, ErrorKind, SKIPPED_EVENT, StoredError, UNREADABLE_EVENT, is_erasure, stands_for_erasure},
-    fault::{Mutation, is_mutated},
     store::inbox::{
         Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
         unhandled_type,
@@ -183,11 +182,6 @@ impl<'a> InboxTx<'a> {
             let unhandled = unhandled_type(&ready.event.event_type).filter(|_| ready.is_unhandled);
             let is_new = if ready.via == ReadyVia::Late {
                 self.retry_if_duplicate(store.processed.resolve(tx, event_id, is_marker).await)?
-            } else if is_mutated(Mutation::SeparateInboxCommit) {
-                let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
-                let is_new = store.processed.insert(&separate, event_id, is_marker, unhandled).await?;
-                separate.finish().await?;
-                is_new
             } else {
                 self.retry_if_duplicate(store.processed.insert(tx, event_id, is_marker, unhandled).await)?
             };
@@ -423,7 +417,6 @@ impl<'a> InboxTx<'a> {
             && !is_postponed
             && !self.turn.precedes_start(event)
             && event.event_type != SKIPPED_EVENT
-            && !is_mutated(Mutation::SeparateInboxCommit)
             && let Some(plan) = self.try_fast_path(event, is_unhandled).await?
         {
             return Ok(plan);

@@ -22,7 +22,7 @@ use super::{
 use crate::{
     consumer::instance::shared::Instance,
     db::StoreError,
-    fault::{FaultPoint, Mutation, is_mutated, reach},
+    fault::{FaultPoint, reach},
     store::{
         inbox::{
             record::{CatchUp, Record},
@@ -116,9 +116,6 @@ async fn read(
         logs.check(&mut record).await?;
         if record.waiting().is_some() || record.joins_mid_stream() != joins {
             return Ok(());
-        }
-        if is_mutated(Mutation::CatchUpDropsEvents) && rows.len() > 1 {
-            rows.pop();
         }
         for row in &mut rows {
             if let Some(repair) = repairs.get(&row.event_id) {

@@ -11,7 +11,6 @@ use chrono::{DateTime, Utc};
 
 use crate::{
     consumer::{base::config::Config, instance::startup::OlderEvents},
-    fault::{Mutation, is_mutated},
     store::inbox::{
         record::{RebuildRequest, Record, Release, Stage},
         states::WaitReason,
@@ -89,7 +88,5 @@ pub(crate) fn restart(
         keeps_log: config.keeps_log(),
     };
     record.reset(release, request, now);
-    if !is_mutated(Mutation::ResetStaysLive) {
-        record.begin_catch_up(logs);
-    }
+    record.begin_catch_up(logs);
 }

@@ -33,7 +33,6 @@ use crate::{
         instance::shared::Instance,
     },
     db::{ConnectionRef, PROBE, StoreError, Tx, begin, read_committed, without_deadlines},
-    fault::{Mutation, is_mutated},
     store::{
         inbox::{
             record::{RebuildRequest, Record, Stage},
@@ -242,10 +241,8 @@ impl Reset<'_> {
         if let Some(refusal) = obstacles.into_iter().next() {
             return Err(refusal.into());
         }
-        if !is_mutated(Mutation::ResetKeepsProgress) {
-            store.registry.clear_progress(tx).await?;
-            store.erasures.undo_omissions(tx).await?;
-        }
+        store.registry.clear_progress(tx).await?;
+        store.erasures.undo_omissions(tx).await?;
         if events.is_none() && db.get_database_backend() == DbBackend::Postgres {
             // A policy could hide rows from the callback, and events would be added to them. This makes it fail.
             tx.execute_unprepared("SET LOCAL row_security = off").await?;

@@ -14,7 +14,6 @@ use std::{
 use super::beginning;
 use crate::{
     consumer::{base::config::Config, projection::progress::unsearched_types},
-    fault::{Mutation, is_mutated},
     store::inbox::{
         instances::ConsumerState,
         record::{Record, Stage},
@@ -162,8 +161,7 @@ impl Facts {
 
     /// Claims the lease if it is free. Continues with whether this instance has it.
     fn claim_lease(&self) -> ControlFlow<Step, bool> {
-        let is_skipped = self.was_standby && is_mutated(Mutation::NoTakeover);
-        self.require_if(self.lease == Lease::Free && !is_skipped, Action::ClaimLease)?;
+        self.require_if(self.lease == Lease::Free, Action::ClaimLease)?;
         Continue(self.lease == Lease::Own)
     }
 
@@ -216,7 +214,7 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     if let Some(delay) = facts.retry_in {
         return retry_halt(facts, delay);
     }
-    if config.is_exclusive() && !facts.claim_lease()? && !is_mutated(Mutation::NoLease) {
+    if config.is_exclusive() && !facts.claim_lease()? {
         return stand_by(config, record, facts);
     }
     let was_active = facts.lease == Lease::Own && !facts.was_standby && !facts.done.contains(&Action::ClaimLease);
@@ -241,8 +239,8 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     facts.require_if(can_begin && beginning::is_new(record, facts.subscription), Action::Begin)?;
     match record.stage() {
         Stage::New => facts.finish(ConsumerState::Waiting, IDLE),
-        Stage::Reading if !is_mutated(Mutation::NoCatchUp) => catch_up(facts),
-        Stage::Reading | Stage::Live => run_live(config, record, facts),
+        Stage::Reading => catch_up(facts),
+        Stage::Live => run_live(config, record, facts),
     }
 }
 
@@ -269,7 +267,7 @@ fn await_reset(config: &Config, record: &Record, facts: &Facts) -> Decision {
 /// Returns whether a higher version may reset the tables without a request.
 pub(crate) fn may_replace(lower_versions: LowerVersions, is_steady: bool) -> bool {
     match lower_versions {
-        LowerVersions::Present => is_mutated(Mutation::ResetIgnoresLowerVersions),
+        LowerVersions::Present => false,
         LowerVersions::Silent => is_steady,
         LowerVersions::Stopped => true,
     }
@@ -280,7 +278,7 @@ fn leave_feed(facts: &Facts) -> Decision {
     // The broker's queue must exist before the log is measured, or an event could be in neither.
     facts.require(Action::Connect)?;
     facts.require(Action::FindFeedReader)?;
-    if facts.has_feed_reader && !is_mutated(Mutation::SwitchIgnoresFeedReaders) {
+    if facts.has_feed_reader {
         return facts.finish(ConsumerState::Standby, IDLE);
     }
     facts.require(Action::LeaveFeed)?;

@@ -38,7 +38,6 @@ use crate::{
         instance::retry::UNRESPONSIVE_AFTER,
     },
     event::Envelope,
-    fault::{Mutation, is_mutated},
     store::{MAX_BUFFER_AGE, inbox::record::Record},
 };
 
@@ -362,9 +361,7 @@ impl<'a> LoopState<'a> {
 
     fn drop_unstarted(&mut self) {
         self.scheduler.discard_queued();
-        if !is_mutated(Mutation::LeaveKeepsWaits) {
-            self.resources.permits.abandon_waits();
-        }
+        self.resources.permits.abandon_waits();
         // A last check lets the turn acknowledge the events that need no job.
         if !self.is_closing() {
             self.unhandled.discard();
@@ -395,7 +392,7 @@ impl<'a> LoopState<'a> {
     }
 
     fn check_expiry(&mut self, now: Instant) {
-        if self.expire_at.take_if(|at| *at <= now).is_some() && !is_mutated(Mutation::NoBufferExpiry) {
+        if self.expire_at.take_if(|at| *at <= now).is_some() {
             let oldest = self.scheduler.oldest_read().into_iter().chain(self.unhandled.oldest_read()).min();
             self.expire_at = oldest.map(|at| at + MAX_BUFFER_AGE);
             if self.expire_at.take_if(|at| *at <= now).is_some() {
@@ -407,9 +404,7 @@ impl<'a> LoopState<'a> {
     fn check_stall(&mut self, now: Instant) {
         let is_saturated = self.running_jobs > 0 && (self.is_full() || self.resources.permits.is_exhausted());
         let delay = match self.phase {
-            Phase::Working if is_saturated && !is_mutated(Mutation::NoStall) => {
-                self.config.handler_timeout.saturating_add(UNRESPONSIVE_AFTER)
-            }
+            Phase::Working if is_saturated => self.config.handler_timeout.saturating_add(UNRESPONSIVE_AFTER),
             // Dropping its events has made room, but may not have removed the cause. Other instances get the first try.
             Phase::Stalled if !is_saturated => UNRESPONSIVE_AFTER,
             _ => {

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use crate::{
     db::{Dialect, StoreError},
     event::{Envelope, EventContext, Headers},
+    fault::mutation::is_mutated,
     relay::{
         config::Topology,
         types::{Confirmation, HoldWrite, Input, LeaseRenewal, Operation},
@@ -359,7 +360,7 @@ impl Database {
             let predecessor = self.predecessor(&self.events[index(check.event_id)])?;
             self.events[predecessor].is_pending.then(|| (check.event_id, id(predecessor)))
         };
-        checks.iter().filter_map(pair).collect()
+        if is_mutated("NoPredecessorCheck") { Vec::new() } else { checks.iter().filter_map(pair).collect() }
     }
 
     fn complete(&mut self, events: &[LeasedEvent]) -> Vec<i16> {

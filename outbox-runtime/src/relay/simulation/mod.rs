@@ -35,7 +35,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::Dialect,
-    fault::{Mutation, THREAD_MUTATION},
+    fault::mutation::{MUTATION, is_mutated},
     transport::PublishError,
 };
 
@@ -111,6 +111,8 @@ impl Simulation {
     fn new(seed: u64) -> Self {
         // This also seeds the jitter of the relay's backoffs.
         fastrand::seed(seed);
+        let [poll_min, poll_max] =
+            if is_mutated("NoPolling") { [Duration::from_hours(24); 2] } else { [LEASE / 20, LEASE] };
         let config = RelayConfig {
             lease: LEASE,
             publish_timeout: LEASE / 2,
@@ -118,8 +120,8 @@ impl Simulation {
             fetch_size: pick([1, 2, 4, 8, 16, 64]),
             max_buffer_bytes: pick([0, 4_000, 16_000, usize::MAX, usize::MAX]),
             max_in_flight: pick([1, 3, 16]),
-            poll_min: LEASE / 20,
-            poll_max: LEASE,
+            poll_min,
+            poll_max,
             backoff_min: LEASE / 50,
             backoff_max: LEASE / 2,
             retries: RetryPolicy::default().max_attempts(pick([1, 2, 5])).backoff(LEASE / 100, LEASE / 2),
@@ -452,29 +454,39 @@ fn a_seed_determines_the_whole_run() {
     }
 }
 
+/// Checks that some seed violates an invariant while the deliberate bug is enabled, and passes without it.
+fn assert_detects(mutation: &'static str) {
+    MUTATION.set(Some(mutation));
+    let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation} was not detected") };
+    println!("{mutation}: seed {seed}: {message}");
+    assert!(message.starts_with("INV-"), "{mutation}: {message}");
+    MUTATION.set(None);
+    assert_eq!(first_failure(seed..=seed), None, "the seed also fails without {mutation}");
+}
+
 mod stage_extended {
     use super::*;
 
     #[test]
     #[ignore = "use `tests/run extended`"]
+    fn bug_in_a_model_violates_an_invariant() {
+        assert_detects("NoPolling");
+        assert_detects("NoPredecessorCheck");
+    }
+}
+
+mod stage_mutations {
+    use super::*;
+
+    #[test]
+    #[ignore = "use `tests/run mutations`"]
     fn removing_a_rule_violates_an_invariant() {
-        for mutation in [
-            Mutation::CompleteBeforePublish,
-            Mutation::NoFence,
-            Mutation::NoPolling,
-            Mutation::NoPredecessorCheck,
-            Mutation::AcceptStaleResults,
-            Mutation::ClaimWhilePublishing,
-            Mutation::DeadlineFromResponse,
-            Mutation::NoScanInvalidation,
-            Mutation::AcceptStaleScan,
-        ] {
-            THREAD_MUTATION.set(Some(mutation));
-            let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation:?} was not detected") };
-            println!("{mutation:?}: seed {seed}: {message}");
-            assert!(message.starts_with("INV-"), "{mutation:?}: {message}");
-            THREAD_MUTATION.set(None);
-            assert_eq!(first_failure(seed..=seed), None, "the seed also fails without {mutation:?}");
-        }
+        assert_detects("CompleteBeforePublish");
+        assert_detects("NoFence");
+        assert_detects("AcceptStaleResults");
+        assert_detects("ClaimWhilePublishing");
+        assert_detects("DeadlineFromResponse");
+        assert_detects("NoScanInvalidation");
+        assert_detects("AcceptStaleScan");
     }
 }

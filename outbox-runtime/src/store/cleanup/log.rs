@@ -4,10 +4,7 @@
 //! The effective retention is `$1` milliseconds or the longest retention of a live process, whichever is greater. Each
 //! statement computes it again, so a process that starts during a pass is taken into account.
 
-use sea_orm::{
-    ConnectionTrait as _, ExprTrait as _,
-    sea_query::{Expr, Query},
-};
+use sea_orm::ConnectionTrait as _;
 use uuid::Uuid;
 
 use super::{
@@ -21,7 +18,6 @@ use crate::{
         autocommit::{self, Plan},
         begin, read_committed,
     },
-    fault::{Mutation, is_mutated},
     store::outbox::{completion::delete_by_id, debezium, log::oldest_unread},
 };
 
@@ -127,13 +123,7 @@ pub(crate) async fn scan(
 ///
 /// Deletes no events if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
-    let db = lease.db();
-    let dialect = lease.dialect();
-    if is_mutated(Mutation::CleanupByAge) {
-        let ids = ids.iter().map(|id| dialect.uuid(*id));
-        db.execute(Query::delete().from_table("outbox_pending").and_where(Expr::col("event_id").is_in(ids))).await?;
-    }
-    match dialect {
+    match lease.dialect() {
         Dialect::Postgres => delete_postgres(lease, retention_ms, ids).await,
         Dialect::MySql | Dialect::Sqlite => check_and_delete(lease, retention_ms, ids).await,
     }

@@ -8,10 +8,7 @@ use sea_orm::{DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{
-    db::{Dialect, Row as _},
-    fault::{Mutation, is_mutated},
-};
+use crate::db::{Dialect, Row as _};
 
 /// A position in a table's age index. The default precedes every row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +52,7 @@ impl ExpiredBatch {
     pub(super) fn decode(dialect: Dialect, rows: &[QueryResult], limit: u32) -> Result<Self, DbErr> {
         let mut deletable = Vec::with_capacity(rows.len());
         for row in rows {
-            if row.get::<bool>("deletable")? || is_mutated(Mutation::CleanupByAge) {
+            if row.get::<bool>("deletable")? {
                 deletable.push(row.get("event_id")?);
             }
         }

@@ -1,7 +1,7 @@
 //! Crash tests. Each case runs writers, relays and consumers as real processes and injects one kind of fault. An
 //! independent checker then counts lost, duplicated and reordered events.
 //!
-//! `tests/run crash` runs [`DEFAULT_CASES`], `tests/run crash-matrix` runs every case, and `tests/run crash-mutations`
+//! `tests/run crash` runs [`DEFAULT_CASES`], `tests/run crash-matrix` runs every case, and `tests/run mutations`
 //! verifies that the checker detects known bugs.
 
 mod case;

@@ -1,5 +1,5 @@
 //! Mutation tests for the checker. Each case must fail with a deliberate bug enabled and, with the same seed, pass
-//! without it.
+//! without it. The library has these bugs only after `tests/data/mutations.patch` is applied.
 
 use futures_util::stream::{self, StreamExt as _};
 use outbox_runtime::testing::fault::FaultPoint;
@@ -16,7 +16,7 @@ const MUTATIONS: [(&str, Backends, Scenario); 6] = [
     ("CleanupByAge", Backends::PostgresRabbit, Scenario::Broker),
 ];
 
-#[stage(crash_mutations)]
+#[stage(mutations)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn checker_detects_every_mutation() {

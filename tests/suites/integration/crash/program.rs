@@ -3,7 +3,6 @@
 use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time::Duration};
 
 use outbox_runtime::{
-    __private::test_hooks::{Mutation, enable_mutation},
     Consumer, Delivery, Envelope, HandlerError, Projection, Relay, RetryPolicy, Tx,
     consumer::{ConsumerBuilder, ProjectionBuilder, kind::HasHandlers},
     replay::{Replay, Selection},
@@ -45,9 +44,6 @@ fn numeric_setting(name: &str) -> Option<u64> {
 fn child_process() {
     let Some(role) = setting("ROLE") else { return };
     let _faults = setting("FAULTS").map(arm_faults);
-    if let Some(name) = setting("MUTATION") {
-        enable_mutation(parse_mutation(&name));
-    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(run(&role));
 }
@@ -59,18 +55,6 @@ fn arm_faults(text: String) -> Vec<FaultGuard> {
         arm(point.parse().unwrap(), Fault::Kill, nth.parse().unwrap())
     };
     text.split(',').map(arm_one).collect()
-}
-
-pub fn parse_mutation(name: &str) -> Mutation {
-    let all = [
-        Mutation::CompleteBeforePublish,
-        Mutation::NoFence,
-        Mutation::NoPolling,
-        Mutation::SeparateInboxCommit,
-        Mutation::OrderByTime,
-        Mutation::CleanupByAge,
-    ];
-    all.into_iter().find(|mutation| format!("{mutation:?}") == name).unwrap()
 }
 
 pub async fn connect(url: String) -> DatabaseConnection {
@@ -213,14 +197,17 @@ impl Publisher for FlakyPublisher {
 }
 
 async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
-    let is_reliable = setting("MUTATION").is_some_and(|name| parse_mutation(&name) == Mutation::NoPolling);
-    let publisher = std::sync::Arc::new(FlakyPublisher { publisher, is_reliable, seen: Mutex::default() });
+    // This bug needs only a setting. The patched library reads the names of the others from the same variable.
+    let never_polls = setting("MUTATION").is_some_and(|name| name == "NoPolling");
+    let [poll_min, poll_max] =
+        if never_polls { [Duration::from_hours(24); 2] } else { [5, 200].map(Duration::from_millis) };
+    let publisher = std::sync::Arc::new(FlakyPublisher { publisher, is_reliable: never_polls, seen: Mutex::default() });
     let max_retry_delay = Duration::from_millis(numeric_setting("MAX_RETRY_DELAY").unwrap_or(50));
     let relay = loop {
         let mut relay = Relay::builder(db.clone(), std::sync::Arc::clone(&publisher))
             .lease(Duration::from_secs(8))
             .publish_timeout(Duration::from_millis(6_200))
-            .poll_interval(Duration::from_millis(5), Duration::from_millis(200))
+            .poll_interval(poll_min, poll_max)
             .backoff(Duration::from_millis(20), Duration::from_millis(200))
             .retries(RetryPolicy::default().max_attempts(1_000).backoff(max_retry_delay / 10, max_retry_delay));
         if setting("BESIDE_FEED").is_some() {

@@ -154,7 +154,7 @@ async fn money_and_stock_are_conserved_despite_kills() {
     assert_eq!(run(1_000, true).await, [""; 0]);
 }
 
-#[stage(crash_mutations)]
+#[stage(mutations)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn omitted_compensation_is_detected() {

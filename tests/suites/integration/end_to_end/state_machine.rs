@@ -14,6 +14,7 @@
 use std::{
     env,
     fmt::Debug,
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -21,7 +22,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::__private::test_hooks::{Mutation, enable_mutation};
 use outbox_test_support::{
     Kind, block_on,
     fixtures::journal::{Fault, Release},
@@ -208,25 +208,38 @@ async fn failing_event_of_a_new_type_is_retried_while_the_old_release_runs(kind:
     pipeline.finish().await;
 }
 
-/// Checks that a deliberate bug makes one of the first seeds fail with a missing row.
-fn assert_detects(mutation: Mutation) {
-    enable_mutation(mutation);
+/// Names the bug of `tests/data/mutations.patch` that the patched library enables for the whole process.
+const MUTATION_VARIABLE: &str = "OUTBOX_CHILD_MUTATION";
+
+/// Checks that the enabled bug makes one of the first seeds fail with a missing row.
+#[test]
+#[ignore = "runs as a child process of other tests"]
+fn child_process() {
+    let Ok(mutation) = env::var(MUTATION_VARIABLE) else { return };
     let initial = Reference::new(Transport::Broker, false);
     let failure = (0..40).find_map(|seed| run_seed(Kind::Sqlite, initial.clone(), seed, false).err());
-    let failure = failure.expect("no sequence detected the bug");
+    let failure = failure.unwrap_or_else(|| panic!("no sequence detected {mutation}"));
     assert!(failure.contains(MISSING_ROW), "{failure}");
 }
 
-#[stage(extended)]
-#[test]
-#[ignore = "enables a process-wide mutation; requires nextest"]
-fn detects_catch_up_that_drops_events() {
-    assert_detects(Mutation::CatchUpDropsEvents);
+fn assert_detects(mutation: &str) {
+    let child = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "end_to_end::state_machine::child_process", "--ignored"])
+        .env(MUTATION_VARIABLE, mutation)
+        .output()
+        .unwrap();
+    let output = String::from_utf8_lossy(&child.stdout);
+    assert!(child.status.success() && output.contains(" 1 passed"), "{}: {output}", child.status);
 }
 
-#[stage(extended)]
+#[stage(mutations)]
 #[test]
-#[ignore = "enables a process-wide mutation; requires nextest"]
+fn detects_catch_up_that_drops_events() {
+    assert_detects("CatchUpDropsEvents");
+}
+
+#[stage(mutations)]
+#[test]
 fn detects_reset_that_keeps_progress() {
-    assert_detects(Mutation::ResetKeepsProgress);
+    assert_detects("ResetKeepsProgress");
 }

@@ -48,7 +48,6 @@ pub use self::{
 use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, WaitReason};
 use crate::{
     event::{ANY_EVENT_TYPE, Envelope, UNREADABLE_EVENT},
-    fault::{Mutation, is_mutated},
     store::outbox::{route::Route, segments::Segment},
 };
 
@@ -437,7 +436,7 @@ impl Record {
 
     /// Returns whether work that began under `earlier` may continue.
     pub(crate) fn is_same_turn(&self, earlier: &Self) -> bool {
-        (self.generation == earlier.generation || is_mutated(Mutation::TurnIgnoresGeneration))
+        self.generation == earlier.generation
             && self.server == earlier.server
             && self.projection.version() == earlier.projection.version()
             && self.projection.pending_request(self.projection.version()).is_none()
@@ -556,7 +555,6 @@ impl Record {
             self.catch_up.begin_switch(logs, &producer_id, measured_at);
             self.stage = Stage::Reading;
         }
-        let unread = if is_mutated(Mutation::SwitchDropsUnread) { Some(Vec::new()) } else { unread };
         self.catch_up.append(producer_id, unread);
         self.input.switch_to_broker(self.input.subscription());
         self.waiting = None;

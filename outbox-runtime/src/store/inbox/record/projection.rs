@@ -16,7 +16,6 @@ use uuid::Uuid;
 
 use crate::{
     event::{Envelope, OrderingKey},
-    fault::{Mutation, is_mutated},
     store::inbox::states::{MissingLog, RebuildReason, Refusal, TableConflict},
 };
 
@@ -88,7 +87,7 @@ impl ProjectionState {
 
     /// Returns whether an instance of this version may claim the lease.
     pub(crate) fn is_claimable_by(&self, version: u32) -> bool {
-        self.version() == version || is_mutated(Mutation::ClaimIgnoresVersion)
+        self.version() == version
     }
 
     /// Gives the tables, as they are, to this version, and withdraws a pending request.
