@@ -269,27 +269,9 @@ pub(crate) fn one_of(names: &[&str]) -> String {
 
 /// Returns the closest name if its edit distance is at most 2 and at most half the name's length.
 pub(crate) fn closest_match<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
-    let scored = names.iter().map(|name| (edit_distance(text, name), *name));
+    let scored = names.iter().map(|name| (strsim::levenshtein(text, name), *name));
     let (distance, name) = scored.min_by_key(|(distance, _)| *distance)?;
     (distance <= 2 && distance * 2 <= name.len()).then_some(name)
-}
-
-/// Computes the Levenshtein distance. A transposition counts as two edits.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut previous: Vec<usize> = (0..=b.len()).collect();
-    for (row, left) in a.chars().enumerate() {
-        let mut last = row + 1;
-        let mut current = vec![last];
-        for (pair, right) in previous.windows(2).zip(&b) {
-            if let [diagonal, above] = pair {
-                last = (diagonal + usize::from(left != *right)).min(above + 1).min(last + 1);
-                current.push(last);
-            }
-        }
-        previous = current;
-    }
-    previous.last().copied().unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -306,13 +288,6 @@ mod tests {
         }
         assert_eq!(closest_match("table", &valid), None);
         assert_eq!(closest_match("", &valid), None);
-    }
-
-    #[test]
-    fn computes_edit_distance() {
-        for (a, b, expected) in [("", "", 0), ("a", "", 1), ("", "abc", 3), ("kitten", "sitting", 3), ("ab", "ba", 2)] {
-            assert_eq!(edit_distance(a, b), expected, "{a} {b}");
-        }
     }
 
     #[test]
