@@ -8,7 +8,7 @@ use syn::{Generics, ItemStruct, Path, PathArguments, Type, TypePath, Visibility,
 use super::{
     entity::Target,
     fields::{self, Fields, Owner},
-    parse::{Args, ReadEntry},
+    parse::{Args, ReadEntry, SilentEntry},
     silent,
 };
 use crate::{
@@ -40,7 +40,7 @@ pub(super) struct Aggregate {
     pub(super) event_derives: Vec<Path>,
     pub(super) version: Option<Version>,
     pub(super) generated: Vec<Ident>,
-    pub(super) silent: Vec<silent::Entry>,
+    pub(super) silent: Vec<SilentEntry>,
     pub(super) tenant: Option<bool>,
     pub(super) krate: TokenStream,
 }

@@ -3,10 +3,10 @@
 use proc_macro2::{Ident, TokenStream};
 use syn::{
     Attribute, LitBool, LitStr, Meta, Path, Type,
+    ext::IdentExt as _,
     parse::{ParseStream, Parser as _},
 };
 
-use super::silent;
 use crate::{
     diagnostics::Diagnostics,
     event_set::{self, Split},
@@ -41,6 +41,7 @@ const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
 const GENERATED_EXAMPLE: &str = "generated(created_at)";
 const DERIVES_EXAMPLE: &str = "event_derives(Clone, PartialEq)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
+pub(super) const SILENT_EXAMPLE: &str = "silent(last_seen_at)";
 
 /// The parsed arguments, before validation.
 #[derive(Debug, Default)]
@@ -55,7 +56,7 @@ pub(super) struct Args {
     pub(super) formerly: Vec<LitStr>,
     pub(super) sequence: Option<LitStr>,
     pub(super) generated: Vec<Ident>,
-    pub(super) silent: Vec<silent::Entry>,
+    pub(super) silent: Vec<SilentEntry>,
     pub(super) tenant: Option<bool>,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
@@ -75,6 +76,25 @@ pub(super) struct ChildrenArgs {
 pub(super) enum ReadEntry {
     Event(Path),
     Split(Split),
+}
+
+/// An entry of `silent(…)`: a column, a `#[children]` field, a path into such a field, or `delete`.
+#[derive(Debug)]
+pub(super) struct SilentEntry {
+    pub(super) first: Ident,
+    pub(super) rest: Vec<Ident>,
+}
+
+impl SilentEntry {
+    /// A field of that name is written `r#delete`.
+    pub(super) fn is_delete(&self) -> bool {
+        self.first == "delete" && self.rest.is_empty()
+    }
+
+    pub(super) fn path(&self) -> String {
+        let segments = std::iter::once(&self.first).chain(&self.rest);
+        segments.map(|segment| segment.unraw().to_string()).collect::<Vec<_>>().join(".")
+    }
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
@@ -106,7 +126,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                     event_derives.set(key, key.list(input, DERIVES_EXAMPLE, |list| derive_list(list, errors))?, errors);
                 }
                 "generated" => generated.set(key, generated_list(key, input, errors)?, errors),
-                "silent" => silent.set(key, silent::parse(key, input, errors)?, errors),
+                "silent" => silent.set(key, silent_list(key, input, errors)?, errors),
                 "tenant" => tenant.set(key, tenant_value(input)?, errors),
                 _ => krate.set(key, key.path(input, CRATE_EXAMPLE)?, errors),
             }
@@ -198,6 +218,25 @@ fn generated_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> sy
         })
     })?;
     Ok(columns)
+}
+
+fn silent_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<SilentEntry>> {
+    let mut entries: Vec<SilentEntry> = Vec::new();
+    key.list(input, SILENT_EXAMPLE, |list| {
+        keys::each_item(list, errors, |item| {
+            let mut entry = SilentEntry { first: keys::field_name(item, SILENT_EXAMPLE)?, rest: Vec::new() };
+            while item.parse::<Option<syn::Token![.]>>()?.is_some() {
+                entry.rest.push(keys::field_name(item, "silent(lines.note)")?);
+            }
+            let path = entry.path();
+            if entries.iter().any(|other| other.path() == path && other.is_delete() == entry.is_delete()) {
+                return Err(syn::Error::new(entry.first.span(), format!("`{path}` is already listed in `silent`")));
+            }
+            entries.push(entry);
+            Ok(())
+        })
+    })?;
+    Ok(entries)
 }
 
 fn derive_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Path>> {
