@@ -1,4 +1,4 @@
-//! Checks the structure of the runtime's source code against the rules in ARCHITECTURE.md.
+//! Checks the structure of the source code of the runtime and the macros against the rules in ARCHITECTURE.md.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,7 +8,10 @@ use std::{
 
 use regex::Regex;
 
-/// A top-level module may import modules of earlier layers only.
+const RUNTIME: &str = "outbox-runtime";
+const MACROS: &str = "outbox-macros";
+
+/// A top-level module of the runtime may import modules of earlier layers only.
 const LAYERS: [&[&str]; 14] = [
     &["clock", "sort", "task"],
     &["event", "fault", "seed", "settings"],
@@ -39,6 +42,15 @@ const CONSUMER_LAYERS: [&[&str]; 9] = [
     &["stepping"],
 ];
 
+/// The same rule applies to the top-level modules of the macros.
+const MACRO_LAYERS: [&[&str]; 5] = [
+    &["diagnostics", "syntax"],
+    &["keys", "names"],
+    &["event", "event_set", "row", "upcaster"],
+    &["aggregate"],
+    &["robustness", "snapshots"],
+];
+
 /// Calls `inspect` with the path and text of each Rust file below `directory`.
 pub fn visit(directory: &Path, inspect: &mut impl FnMut(&Path, &str)) {
     for entry in fs::read_dir(directory).unwrap() {
@@ -51,9 +63,9 @@ pub fn visit(directory: &Path, inspect: &mut impl FnMut(&Path, &str)) {
     }
 }
 
-/// Returns each file's code, without comments and inline test modules, by module path.
-fn modules() -> BTreeMap<String, String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src");
+/// Returns the code of each file of `package`, without comments and inline test modules, by module path.
+fn modules(package: &str) -> BTreeMap<String, String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(package).join("src");
     let ignored = Regex::new(r"(?m)^\s*//.*|mod tests \{(?s:.*)").unwrap();
     let mut modules = BTreeMap::new();
     visit(&root, &mut |file, text| {
@@ -129,11 +141,11 @@ fn cycles(mut graph: Graph) -> Graph {
 }
 
 /// Checks the imports between the modules that directly follow `prefix`.
-fn assert_layers(prefix: &str, layers: &[&[&str]]) {
+fn assert_layers(package: &str, prefix: &str, layers: &[&[&str]]) {
     let top = |module: &str| module.strip_prefix(prefix)?.split("::").next().map(str::to_owned);
     let layer = |name: &str| layers.iter().position(|layer| layer.contains(&name)).expect(name);
     let mut violations = Vec::new();
-    for (module, targets) in dependencies(&modules()) {
+    for (module, targets) in dependencies(&modules(package)) {
         for target in targets {
             if top(&module).zip(top(&target)).is_some_and(|(from, to)| from != to && layer(&from) <= layer(&to)) {
                 violations.push(format!("{module} imports {target}"));
@@ -145,17 +157,22 @@ fn assert_layers(prefix: &str, layers: &[&[&str]]) {
 
 #[test]
 fn modules_import_only_earlier_layers() {
-    assert_layers("crate::", &LAYERS);
+    assert_layers(RUNTIME, "crate::", &LAYERS);
 }
 
 #[test]
 fn consumer_modules_import_only_earlier_layers() {
-    assert_layers("crate::consumer::", &CONSUMER_LAYERS);
+    assert_layers(RUNTIME, "crate::consumer::", &CONSUMER_LAYERS);
+}
+
+#[test]
+fn macro_modules_import_only_earlier_layers() {
+    assert_layers(MACROS, "crate::", &MACRO_LAYERS);
 }
 
 #[test]
 fn files_have_no_import_cycles() {
-    let mut modules = modules();
+    let mut modules = modules(RUNTIME);
     let found = cycles(dependencies(&modules));
     assert!(found.is_empty(), "{found:#?}");
 
@@ -164,11 +181,23 @@ fn files_have_no_import_cycles() {
 }
 
 #[test]
+fn macro_files_have_no_import_cycles() {
+    let mut modules = modules(MACROS);
+    // Generated paths such as `crate::db` would count as imports from the root, which only has the entry points.
+    modules.get_mut("crate").unwrap().clear();
+    let found = cycles(dependencies(&modules));
+    assert!(found.is_empty(), "{found:#?}");
+
+    modules.get_mut("crate::aggregate::parse").unwrap().push_str("use super::silent;");
+    assert!(cycles(dependencies(&modules)).contains_key("crate::aggregate::fields"), "a cycle went undetected");
+}
+
+#[test]
 fn inherent_methods_are_in_the_file_of_their_type() {
     let header = Regex::new(r"(?m)^impl\b[^{]*").unwrap();
     let generics = Regex::new(r"->|<[^<>-]*>").unwrap();
     let mut misplaced = Vec::new();
-    for (module, code) in modules() {
+    for (module, code) in [RUNTIME, MACROS].into_iter().flat_map(modules) {
         for found in header.find_iter(&code) {
             let mut header = found.as_str().to_owned();
             while generics.is_match(&header) {
@@ -199,7 +228,7 @@ fn errors_are_not_classified_by_message() {
         "starts_with(\"duplicate column name: ",
         "starts_with(\"missing field `\")",
     ];
-    for (module, code) in modules() {
+    for (module, code) in modules(RUNTIME) {
         for line in code.lines().filter(|line| patterns.iter().any(|pattern| line.contains(pattern))) {
             assert!(exceptions.iter().any(|exception| line.contains(exception)), "{module}: {line}");
         }
