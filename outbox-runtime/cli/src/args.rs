@@ -24,7 +24,7 @@ use super::{
     erase::{EraseArgs, ErasuresArgs},
     events::EventsCommand,
     migrate::{Part, SqlDialect},
-    options::{LogFormat, ModeArgs, RepairArgs, allow_leading_hyphens, example, ignored_yes},
+    options::{LogFormat, ModeArgs, RepairArgs, configure_ids, example, ignored_yes},
     parked::ParkedCommand,
     relay::RelayArgs,
     replay::ReplayArgs,
@@ -82,7 +82,7 @@ Exit codes:
     long_about = None,
     after_help = EXIT_CODES,
     max_term_width = 100,
-    mut_subcommands = allow_leading_hyphens
+    mut_subcommands = configure_ids
 )]
 pub struct Cli {
     /// Database URL: postgres://…, mysql://… or sqlite://…; can be repeated for relay, status, doctor, verify and

@@ -12,7 +12,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError, Schema,
         erasure::{self, EraseOptions, ErasureReport, ErasureState},
-        unstable::shell_word,
+        unstable::{events::EventFilter, shell_word, spelling},
     },
     aggregate::{Erasure, with_tenant},
     event::EventDescriptor,
@@ -87,6 +87,17 @@ struct Target {
     tenant: Option<String>,
 }
 
+impl Target {
+    /// Returns an error with `message` and any misspelling of this target.
+    async fn not_found(&self, db: &DatabaseConnection, message: String) -> CliError {
+        let mut filter = EventFilter::default();
+        filter.aggregate_type = Some(&self.aggregate_type);
+        filter.aggregate_id = Some(&self.aggregate_id);
+        filter.tenant = self.tenant.as_deref();
+        names::with_causes(message, spelling::of_events(db, &filter).await.unwrap_or_default())
+    }
+}
+
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&escape(&format_aggregate(&self.aggregate_type, &self.aggregate_id, self.tenant.as_deref())))
@@ -157,7 +168,8 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
     let planned = erase_all(db, &targets, args, true).await?;
     if let Some(target) = planned.unknown.first().filter(|_| from.is_none() && !*force) {
         let remedy = "check the ID and the tenant; for a row without events, pass --force to notify the consumers";
-        return Err(format!("cannot erase {target}: this outbox has no record of it; {remedy}").into());
+        let message = format!("cannot erase {target}: this outbox has no record of it; {remedy}");
+        return Err(target.not_found(db, message).await);
     }
     let report = if args.no_tenant {
         "`outbox erasures TYPE ID --no-tenant`"
@@ -248,7 +260,8 @@ pub(super) async fn report(db: &DatabaseConnection, args: &ErasuresArgs) -> Resu
     }
     let reports = erasure::history(db, name, id, args.tenant.as_deref(), &inboxes).await?;
     let Some(newest) = reports.last() else {
-        return Err(format!("{target} has not been erased in this outbox; check the ID and the tenant").into());
+        let message = format!("{target} has not been erased in this outbox; check the ID and the tenant");
+        return Err(target.not_found(db, message).await);
     };
     let (sections, entries): (Vec<String>, Vec<Value>) =
         reports.iter().enumerate().map(|(index, report)| describe(report, index + 1 == reports.len())).unzip();

@@ -140,9 +140,8 @@ pub(super) async fn run(
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
                 names::check_event_type(db, Target::Outbox, event_type.as_deref()).await?;
-                if may_lack_tenant {
-                    let _ = writeln!(err, "{}", names::TENANT_WARNING);
-                } else if aggregate_id.is_some() && tenant.is_some() && page.after.is_none() {
+                names::explain_empty(db, &filter, err).await?;
+                if aggregate_id.is_some() && tenant.is_some() && page.after.is_none() {
                     let _ = writeln!(err, "warning: no events found; check the ID and the tenant");
                 }
             }

@@ -1,12 +1,12 @@
 //! Rejects misspelled consumers, tenants, aggregate types and event types, which would silently match no events.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, io::Write};
 
 use outbox_runtime::{
     admin::{
         self, Schema,
         repair::{self, RepairFilter, Target},
-        unstable::{events::EventFilter, shell_word},
+        unstable::{events::EventFilter, shell_word, spelling},
     },
     event::EventDescriptor,
 };
@@ -14,8 +14,27 @@ use sea_orm::DatabaseConnection;
 
 use super::{broker::DATABASE, error::CliError, output::escape};
 
-/// Explains an empty result for an ID without a tenant. Any type can have tenants, and finding them would scan the log.
-pub(super) const TENANT_WARNING: &str = "warning: no events found; if the aggregate belongs to a tenant, add --tenant";
+/// Writes the likely reasons why `filter` has selected no events to `err`.
+pub(super) async fn explain_empty(
+    db: &DatabaseConnection,
+    filter: &EventFilter<'_>,
+    err: &mut (dyn Write + Send),
+) -> Result<(), CliError> {
+    let mut causes = spelling::of_events(db, filter).await?;
+    // Any type can have tenants, and finding them would scan the log.
+    if causes.is_empty() && filter.aggregate_id.is_some() && filter.tenant.is_none() && !filter.without_tenant {
+        causes.push("if the aggregate belongs to a tenant, add --tenant".to_owned());
+    }
+    for cause in causes {
+        let _ = writeln!(err, "warning: no events found; {}", escape(&cause));
+    }
+    Ok(())
+}
+
+/// Returns an error with `message`, followed by the misspellings that have caused it.
+pub(super) fn with_causes(message: String, causes: impl IntoIterator<Item = String>) -> CliError {
+    std::iter::once(message).chain(causes).collect::<Vec<_>>().join("; ").into()
+}
 
 /// Returns the first name of the consumer with this name or alias.
 pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<String, CliError> {
@@ -97,15 +116,15 @@ pub(super) async fn check_event_type(
     {
         return Ok(());
     }
-    Err(match target {
+    let message = match target {
         Target::Outbox => format!("the log has no events of type `{name}`; see `outbox events list`"),
         Target::Consumer(consumer) => format!(
             "consumer `{consumer}` has parked no events of type `{name}`; see \
              `outbox parked groups --consumer {quoted}`",
             quoted = shell_word(consumer)
         ),
-    }
-    .into())
+    };
+    Err(with_causes(message, spelling::of_event_type(db, Some(name)).await?))
 }
 
 /// Accepts a tenant that has an event parked in `target`, or an aggregate that this database has recorded.
@@ -125,7 +144,8 @@ pub(super) async fn check_known_tenant(
             return Ok(());
         }
     }
-    Err(format!("unknown tenant `{name}`: this database has no record of its aggregates; check the spelling").into())
+    let cause = spelling::of_tenant(db, tenant).await?.unwrap_or_else(|| "check the spelling".to_owned());
+    Err(format!("unknown tenant `{name}`: this database has no record of its aggregates; {cause}").into())
 }
 
 /// Refuses an ID without a tenant if its type requires one. It would select another aggregate, from before the tenants.
@@ -144,7 +164,7 @@ fn check(kind: &str, name: &str, known: &BTreeSet<String>) -> Result<(), CliErro
     if known.contains(name) {
         return Ok(());
     }
-    Err(format!("unknown {kind} `{name}`; known {kind}s: {}", format_list(known)).into())
+    Err(spelling::unknown(kind, name, known).into())
 }
 
 pub(super) fn format_list(names: &BTreeSet<String>) -> String {

@@ -7,7 +7,7 @@ use clap::{
     builder::{StringValueParser, TypedValueParser},
     error::ErrorKind,
 };
-use outbox_runtime::admin::repair::Audit;
+use outbox_runtime::admin::{repair::Audit, unstable::spelling};
 use uuid::Uuid;
 
 /// Formats the example that ends a command's help.
@@ -21,12 +21,15 @@ pub(super) fn ignored_yes() -> Arg {
     Arg::new("yes").long("yes").short('y').action(clap::ArgAction::SetTrue).help(help).display_order(99)
 }
 
-/// Lets the names and IDs that applications choose start with a hyphen, in `command` and its subcommands.
-pub(super) fn allow_leading_hyphens(command: Command) -> Command {
+/// Sets the parsers of the names and IDs in `command` and its subcommands. Those that applications choose can start
+/// with a hyphen.
+pub(super) fn configure_ids(command: Command) -> Command {
     const IDS: [&str; 8] = ["after", "aggregate_id", "consumer", "correlation_id", "key", "name", "step", "tenant"];
-    command.mut_subcommands(allow_leading_hyphens).mut_args(|arg| {
+    command.mut_subcommands(configure_ids).mut_args(|arg| {
         let is_text = arg.get_value_parser().type_id() == TypeId::of::<String>();
-        if !is_text || !IDS.contains(&arg.get_id().as_str()) {
+        if arg.get_value_parser().type_id() == TypeId::of::<Uuid>() {
+            arg.value_parser(parse_uuid)
+        } else if !is_text || !IDS.contains(&arg.get_id().as_str()) {
             arg
         } else if arg.is_positional() {
             arg.allow_hyphen_values(true)
@@ -34,6 +37,14 @@ pub(super) fn allow_leading_hyphens(command: Command) -> Command {
             arg.allow_hyphen_values(true).value_parser(NotAnOption)
         }
     })
+}
+
+/// Ignores the spaces around a UUID. Refuses a short ID, because several events can share one.
+fn parse_uuid(text: &str) -> Result<Uuid, String> {
+    if spelling::short_id(text).is_some() {
+        return Err("this is only the end of an ID; copy the whole ID from the event's page in the dashboard".into());
+    }
+    Uuid::parse_str(spelling::trim(text)).map_err(|error| error.to_string())
 }
 
 /// Refuses an option in the place of a value. With an empty variable, `--consumer $NAME --dry-run` would otherwise run

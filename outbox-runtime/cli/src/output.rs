@@ -19,6 +19,13 @@ impl Output {
     pub(super) fn new(text: impl Into<String>, json: Value) -> Self {
         Self { text: text.into(), json, exit_code: 0 }
     }
+
+    /// Adds a line to the text for each likely cause of an empty result.
+    pub(super) fn add_hints(&mut self, hints: impl IntoIterator<Item = String>) {
+        for hint in hints {
+            let _ = write!(self.text, "\nhint: {}", escape(&hint));
+        }
+    }
 }
 
 /// Escapes the characters with which stored text could control a terminal, start a line, or hide or reorder text.

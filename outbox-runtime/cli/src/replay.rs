@@ -98,6 +98,17 @@ pub(super) struct ReplayArgs {
     pub(super) mode: ModeArgs,
 }
 
+/// Returns the names and IDs that the arguments select.
+fn event_filter(args: &ReplayArgs) -> EventFilter<'_> {
+    let mut filter = EventFilter::default();
+    filter.aggregate_type = args.aggregate_type.as_deref();
+    filter.aggregate_id = args.aggregate_id.as_deref();
+    filter.tenant = args.tenant.as_deref();
+    filter.without_tenant = args.no_tenant;
+    filter.event_type = args.event_type.as_deref();
+    filter
+}
+
 /// Returns whether the log has an event of this type. The search ends at the newest one.
 async fn has_event_type(db: &DatabaseConnection, name: &str) -> Result<bool, CliError> {
     let mut filter = EventFilter::default();
@@ -113,8 +124,7 @@ pub(super) async fn run(
     err: &mut (dyn Write + Send),
 ) -> Result<Output, CliError> {
     names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
-    let may_lack_tenant = args.aggregate_id.is_some() && args.tenant.is_none() && !args.no_tenant;
-    if may_lack_tenant {
+    if args.aggregate_id.is_some() && args.tenant.is_none() && !args.no_tenant {
         names::check_tenant(db, args.aggregate_type.as_deref().as_slice()).await?;
     }
     if let Some(name) = &args.consumer
@@ -125,15 +135,15 @@ pub(super) async fn run(
     let publisher = broker::publisher(db, &args.broker, publishers, Connect::Immediately).await?;
     let selection = build_selection(args).for_publisher(&publisher);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
+    if total == 0 && args.resume.is_none() {
+        names::explain_empty(db, &event_filter(args), err).await?;
+    }
     // An event type that matches nothing even without the other filters is probably misspelled.
     if let Some(name) = &args.event_type
         && total == 0
         && !has_event_type(db, name).await?
     {
         return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
-    }
-    if total == 0 && may_lack_tenant {
-        let _ = writeln!(err, "{}", names::TENANT_WARNING);
     }
     if args.mode.dry_run {
         broker::check_reachable(&args.broker.to).await?;

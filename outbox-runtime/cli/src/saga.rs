@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use outbox_runtime::{
     admin::{
         sagas::{self, BufferedEvent, SagaFilter, SagaInstance, SagaSummary},
-        unstable::shell_word,
+        unstable::{shell_word, spelling},
     },
     saga::{Phase, Repair},
 };
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::{
     error::CliError,
-    locked_schema,
+    locked_schema, names,
     options::{DisplayArgs, RepairArgs, example},
     output::{Output, escape, format_elapsed, format_time, table, truncate, with_fields},
     prompt::confirm,
@@ -128,7 +128,12 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Resul
             list(db, &filter, *limit).await
         }
         SagaCommand::Buffered { name, key, limit } => {
-            Ok(buffered(&sagas::buffered(db, name.as_deref(), key.as_deref(), *limit).await?))
+            let events = sagas::buffered(db, name.as_deref(), key.as_deref(), *limit).await?;
+            let mut output = buffered(&events);
+            if let Some(name) = name.as_deref().filter(|_| events.is_empty()) {
+                output.add_hints(spelling::of_saga(db, name, key.as_deref()).await?);
+            }
+            Ok(output)
         }
         SagaCommand::Show { instance, display } => show(&find(db, instance).await?, display),
         SagaCommand::Retry { instance, args } => repair(db, &find(db, instance).await?, Repair::Retry, args).await,
@@ -156,8 +161,11 @@ fn to_phase(phase: SagaPhase) -> Phase {
 }
 
 async fn find(db: &DatabaseConnection, InstanceArgs { name, key }: &InstanceArgs) -> Result<SagaInstance, CliError> {
-    let found = sagas::find(db, name, key).await?;
-    found.ok_or_else(|| format!("saga `{name}` has no instance with key `{key}`; see `outbox saga list`").into())
+    if let Some(instance) = sagas::find(db, name, key).await? {
+        return Ok(instance);
+    }
+    let message = format!("saga `{name}` has no instance with key `{key}`; see `outbox saga list`");
+    Err(names::with_causes(message, spelling::of_saga(db, name, Some(key.as_str())).await?))
 }
 
 async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> Result<Output, CliError> {
@@ -166,15 +174,12 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
         instance.stuck_reason = instance.stored_reason.as_ref().map(|reason| reason.redacted(None));
     }
     let Some(last) = instances.last() else {
+        let mut output = Output::new("No matching sagas.", json!([]));
         // A misspelt name must not look like a saga without problems.
-        let mut by_name = SagaFilter::default();
-        by_name.name = filter.name;
-        if let Some(name) = filter.name
-            && sagas::list(db, &by_name, 1).await?.is_empty()
-        {
-            return Ok(Output::new(format!("Saga `{name}` has no instances. Check its name."), json!([])));
+        if let Some(name) = filter.name {
+            output.add_hints(spelling::of_saga(db, name, None).await?);
         }
-        return Ok(Output::new("No matching sagas.", json!([])));
+        return Ok(output);
     };
     let rows = instances.iter().map(|SagaSummary { name, key, phase, step, stuck_reason, started_at, .. }| {
         let stuck = truncate(stuck_reason.as_deref().unwrap_or_default(), 60);

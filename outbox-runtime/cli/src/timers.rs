@@ -5,7 +5,7 @@ use outbox_runtime::{
     ServiceBuilder,
     admin::{
         AdminError,
-        unstable::{redacted_error, timers},
+        unstable::{redacted_error, spelling, timers},
     },
     aggregate::Timer,
 };
@@ -77,7 +77,11 @@ pub(super) async fn run(
             for timer in found.iter_mut().filter(|_| !reveal) {
                 timer.error = timer.error.as_deref().map(|error| redacted_error(Some(&timer.event_type), error));
             }
-            Ok(list(&found, *limit))
+            let mut output = list(&found, *limit);
+            if found.is_empty() {
+                output.add_hints(spelling::of_timers(db, aggregate_id.as_deref(), tenant.as_deref()).await?);
+            }
+            Ok(output)
         }
         TimersCommand::Cancel { timer_id, args } => {
             change(db, *timer_id, ["cancel", "cancelled", RESTARTS], args, timers::cancel(db, *timer_id, args.audit()))

@@ -3,7 +3,8 @@
 use axum::{
     Extension,
     extract::Query,
-    response::{IntoResponse as _, Redirect},
+    http::StatusCode,
+    response::{IntoResponse as _, Redirect, Response},
 };
 use chrono::{DateTime, NaiveDateTime, Utc};
 use maud::{Markup, html};
@@ -15,6 +16,7 @@ use outbox_runtime::{
         unstable::{
             StoredError,
             events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
+            spelling,
         },
     },
 };
@@ -23,7 +25,7 @@ use uuid::Uuid;
 
 use super::{
     html::{PAGE_SIZE, empty, event_url, message, parked_event_url, state_badge, tenant_suffix, time, url},
-    page::{Context, PageError, PageResult},
+    page::{Context, PageResult},
     payload::{self, Visibility},
     trail::{ORIGIN_HEADERS, Trail, event_table, origin},
 };
@@ -31,7 +33,7 @@ use super::{
 /// The number of events that a timeline shows on each side of the current one.
 const TIMELINE_CONTEXT: u32 = 10;
 const UNPUBLISHED: &str = "unpublished";
-const STATES: [EventState; 6] = [
+static STATES: [EventState; 6] = [
     EventState::Pending,
     EventState::Parked,
     EventState::Retrying,
@@ -86,7 +88,7 @@ impl Search {
                     "State in the outbox"
                     select name="state" {
                         option value="" { "any" }
-                        @for state in std::iter::once(UNPUBLISHED.to_owned()).chain(STATES.map(|state| state.to_string())) {
+                        @for state in std::iter::once(UNPUBLISHED.to_owned()).chain(STATES.iter().map(ToString::to_string)) {
                             option selected[state == self.state] { (state) }
                         }
                     }
@@ -97,45 +99,65 @@ impl Search {
             }
         }
     }
+
+    /// Returns the filter, or the problem with a field.
+    fn filter(&self) -> Result<EventFilter<'_>, String> {
+        let mut filter = EventFilter::default();
+        if let Some(id) = non_empty(spelling::trim(&self.id)) {
+            let problem = || format!("{id:?} is not an event ID. Enter the whole ID, or its last eight characters.");
+            filter.short_id = Some(spelling::short_id(id).ok_or_else(problem)?);
+        }
+        if let Some(id) = non_empty(spelling::trim(&self.caused_by)) {
+            let problem = |_| format!("{id:?} is not a whole event ID. Copy the ID of the cause from its page.");
+            filter.caused_by = Some(Uuid::parse_str(id).map_err(problem)?);
+        }
+        filter.aggregate_type = non_empty(spelling::trim(&self.aggregate_type));
+        filter.event_type = non_empty(spelling::trim(&self.event_type));
+        // Applications choose these IDs, which can start or end with a space.
+        filter.aggregate_id = non_empty(&self.aggregate_id);
+        filter.tenant = non_empty(&self.tenant);
+        filter.correlation_id = non_empty(&self.correlation_id);
+        filter.only_unpublished = self.state == UNPUBLISHED;
+        filter.state = STATES.iter().find(|state| state.to_string() == self.state);
+        filter.from = parse_time(self.from.trim())?;
+        filter.until = parse_time(self.until.trim())?;
+        filter.after = self.after;
+        Ok(filter)
+    }
+
+    /// Renders the form with its input and a `problem`.
+    fn refuse(&self, context: &Context, status: StatusCode, problem: &str) -> Response {
+        let body = html! { (self.form()) p.notice.problem role="alert" { (problem) } };
+        (status, context.page("events", "Events", &body)).into_response()
+    }
 }
 
-fn parse_id(text: &str) -> Result<Option<Uuid>, PageError> {
-    let id = Some(text.trim()).filter(|text| !text.is_empty()).map(str::parse::<Uuid>).transpose();
-    id.map_err(|_| PageError::Invalid(format!("{text:?} is not an event ID.")))
+fn non_empty(text: &str) -> Option<&str> {
+    Some(text).filter(|text| !text.is_empty())
 }
 
-fn parse_time(text: &str) -> Result<Option<DateTime<Utc>>, PageError> {
+fn parse_time(text: &str) -> Result<Option<DateTime<Utc>>, String> {
     let parsed = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"]
         .iter()
         .find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
     match parsed {
-        None if !text.is_empty() => {
-            Err(PageError::Invalid(format!("{text:?} is not a time such as 2026-01-31T12:00.")))
-        }
+        None if !text.is_empty() => Err(format!("{text:?} is not a time such as 2026-01-31T12:00.")),
         parsed => Ok(parsed.map(|time| time.and_utc())),
     }
 }
 
 pub(super) async fn search(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
-    if let Some(id) = parse_id(&search.id)? {
+    if let Ok(id) = Uuid::parse_str(spelling::trim(&search.id)) {
         return Ok(Redirect::to(&event_url(id)).into_response());
     }
+    let filter = match search.filter() {
+        Ok(filter) => filter,
+        Err(problem) => return Ok(search.refuse(&context, StatusCode::UNPROCESSABLE_ENTITY, &problem)),
+    };
     if !context.has(Schema::Outbox).await? {
         let body = empty("This database has no outbox", "Events that its consumers have parked are under Parked.");
         return Ok(context.page("events", "Events", &body));
     }
-    let mut filter = EventFilter::default();
-    filter.aggregate_type = Some(search.aggregate_type.trim()).filter(|text| !text.is_empty());
-    filter.aggregate_id = Some(&*search.aggregate_id).filter(|text| !text.is_empty());
-    filter.tenant = Some(&*search.tenant).filter(|text| !text.is_empty());
-    filter.event_type = Some(search.event_type.trim()).filter(|text| !text.is_empty());
-    filter.correlation_id = Some(search.correlation_id.trim()).filter(|text| !text.is_empty());
-    filter.caused_by = parse_id(&search.caused_by)?;
-    filter.only_unpublished = search.state == UNPUBLISHED;
-    filter.state = STATES.iter().find(|state| state.to_string() == search.state);
-    filter.from = parse_time(&search.from)?;
-    filter.until = parse_time(&search.until)?;
-    filter.after = search.after;
     let page = events::search(&context.db, &filter, PAGE_SIZE).await?;
     let is_partial = page.next.is_some() && page.events.len() < PAGE_SIZE as usize;
     let may_lack_tenant = filter.aggregate_id.is_some() && filter.tenant.is_none();
@@ -144,6 +166,18 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         page.events.iter().any(|event| types.contains(&event.aggregate_type))
     };
     let list = event_table(&context, &page.events).await?;
+    let hints = if page.events.is_empty() { spelling::of_events(&context.db, &filter).await? } else { Vec::new() };
+    let advice = if !hints.is_empty() {
+        "Names and IDs must match exactly."
+    } else if is_partial {
+        "Continue the search, or narrow it to an aggregate or a time."
+    } else if filter.short_id.is_some() {
+        "A short ID only finds events in this database's log. For another event, enter its whole ID."
+    } else if may_lack_tenant {
+        "Check the ID and its case. If the aggregate belongs to a tenant, enter it. Cleanup may also have deleted its events."
+    } else {
+        "Names and IDs must match exactly. Published events are only listed until cleanup deletes them."
+    };
     let selects_failures =
         matches!(filter.state, Some(EventState::Parked | EventState::Retrying | EventState::Quarantined));
     let body = html! {
@@ -160,12 +194,9 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
                 "Enter the tenant."
             }
         }
-        @if !page.events.is_empty() { (list) }
-        @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
-        @else if may_lack_tenant {
-            (empty("No matching events", "If the aggregate belongs to a tenant, enter it. Cleanup may also have deleted its events."))
-        }
-        @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }
+        @for hint in &hints { p.notice.warning role="status" { (message(hint)) } }
+        @if page.events.is_empty() { (empty(if is_partial { "No match so far" } else { "No matching events" }, advice)) }
+        @else { (list) }
         @if let Some(next) = page.next {
             p {
                 a.button href=(search.next_url(next)) { (if is_partial { "Continue searching" } else { "Next page" }) }
@@ -211,7 +242,8 @@ pub(super) async fn show(
         let missing =
             format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
         if trail.is_empty() {
-            return Err(PageError::NotFound(missing));
+            let search = Search { id: id.to_string(), ..Search::default() };
+            return Ok(search.refuse(&context, StatusCode::NOT_FOUND, &missing));
         }
         let link = visibility.link(&context, &event_url(id));
         return Ok(context.page(

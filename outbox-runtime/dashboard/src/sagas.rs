@@ -10,6 +10,7 @@ use outbox_runtime::{
     admin::{
         Schema,
         sagas::{self, SagaFilter, SagaInstance, SagaSummary},
+        unstable::spelling,
     },
     event::TENANT_HEADER,
     saga::{Phase, Repair},
@@ -62,9 +63,7 @@ fn phase_badge(phase: Phase, is_stuck: bool) -> Markup {
 }
 
 pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
-    if !search.key.is_empty() {
-        return Ok(Redirect::to(&saga_url(search.name.trim(), &search.key)).into_response());
-    }
+    let key = Some(search.key.as_str()).filter(|key| !key.is_empty());
     let mut filter = SagaFilter::default();
     filter.name = Some(search.name.trim()).filter(|name| !name.is_empty());
     filter.phase = PHASES.into_iter().find(|phase| phase.to_string() == search.phase);
@@ -72,9 +71,21 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
     filter.after = Some((&search.after_name, &search.after_key));
     let mut instances = Vec::new();
     let mut buffered = Vec::new();
-    if context.has(Schema::Inbox).await? {
-        instances = sagas::list(&context.db, &filter, PAGE_SIZE).await?;
-        buffered = sagas::buffered(&context.db, filter.name, None, PAGE_SIZE).await?;
+    let mut hint = None;
+    if key.is_some() && filter.name.is_none() {
+        hint = Some("Enter the saga too, because several sagas can use the same key.".to_owned());
+    } else if context.has(Schema::Inbox).await? {
+        if let Some((name, key)) = filter.name.zip(key) {
+            if sagas::find(&context.db, name, key).await?.is_some() {
+                return Ok(Redirect::to(&saga_url(name, key)).into_response());
+            }
+        } else {
+            instances = sagas::list(&context.db, &filter, PAGE_SIZE).await?;
+        }
+        buffered = sagas::buffered(&context.db, filter.name, key, PAGE_SIZE).await?;
+        if let Some(name) = filter.name.filter(|_| instances.is_empty()) {
+            hint = spelling::of_saga(&context.db, name, key).await?;
+        }
     }
     let rows = html! {
         @for SagaSummary { name, key, phase, step, stuck_reason, started_at, .. } in &instances {
@@ -90,7 +101,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
     let body = html! {
         form.filters action="sagas" role="search" {
             label { "Saga" input name="name" value=(search.name); }
-            label { "Key (requires the saga)" input name="key"; }
+            label { "Key (requires the saga)" input name="key" value=(search.key); }
             label {
                 "Phase"
                 select name="phase" {
@@ -102,6 +113,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
             }
             button { "Search" }
         }
+        @if let Some(hint) = &hint { p.notice.warning role="status" { (message(hint)) } }
         @if instances.is_empty() { (empty("No matching sagas", "Saga instances appear here when a consumer of this database runs a saga.")) }
         @else { (table(&["Saga", "Key", "Phase", "Step", "Started"], &rows)) }
         @if let Some(last) = instances.last().filter(|_| instances.len() == PAGE_SIZE as usize) {

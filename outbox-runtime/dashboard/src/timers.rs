@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{
         AdminError, Schema,
         repair::Target,
-        unstable::{redacted_error, timers},
+        unstable::{redacted_error, spelling, timers},
     },
     aggregate::Timer,
 };
@@ -31,11 +31,14 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
     let aggregate_id = search.aggregate_id.as_deref().filter(|id| !id.is_empty());
     let has_outbox = context.has(Schema::Outbox).await?;
     let found = if has_outbox { timers::list(&context.db, aggregate_id, None, PAGE_SIZE).await? } else { Vec::new() };
+    let has_missed = has_outbox && found.is_empty();
+    let hints = if has_missed { spelling::of_timers(&context.db, aggregate_id, None).await? } else { Vec::new() };
     let body = html! {
         form.filters action="timers" {
             label { "Aggregate ID" input name="aggregate_id" value=[aggregate_id]; }
             button { "Search" }
         }
+        @for hint in &hints { p.notice.warning role="status" { (message(hint)) } }
         @if found.is_empty() { (empty("No timers", "A timer appears here until it fires or is cancelled.")) }
         @else { (timer_table(&found)) }
         @if found.len() == PAGE_SIZE as usize { p.muted { "Only the next " (PAGE_SIZE) " timers are shown." } }

@@ -87,8 +87,11 @@ pub struct EventFilter<'a> {
     pub without_tenant: bool,
     /// Matches [`LoggedEvent::event_type`].
     pub event_type: Option<&'a str>,
-    /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event with this ID. Not indexed.
+    /// Selects the events with this [correlation ID](CORRELATION_HEADER), and the event with this ID. A UUID matches
+    /// in lower and upper case. Not indexed.
     pub correlation_id: Option<&'a str>,
+    /// Selects the events whose IDs end with these eight hexadecimal digits. Not indexed.
+    pub short_id: Option<u32>,
     /// Selects the events that handlers of this event have emitted, by their [`CAUSATION_HEADER`]. Not indexed.
     pub caused_by: Option<Uuid>,
     /// Lists only unpublished events, oldest first. Otherwise the newest events come first.
@@ -222,6 +225,8 @@ async fn list_page(
     ] {
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
+    let id_text = if dialect == Dialect::Postgres { "CAST(s.event_id AS text)" } else { "s.event_id" };
+    query.and_where_option(filter.short_id.map(|digits| Expr::cust(format!("{id_text} LIKE '%{digits:08x}'"))));
     // Drive the query from the smallest table that has all matching events.
     let table = match filter.state {
         Some(EventState::Retrying | EventState::Quarantined) => "outbox_holds",
@@ -287,9 +292,10 @@ async fn list_page(
 /// Returns the filter's conditions on the headers of the event `s`. `value` returns the value of a header.
 fn header_condition(dialect: Dialect, filter: &EventFilter<'_>, value: impl Fn(&str) -> Expr) -> Condition {
     let is_correlated = filter.correlation_id.map(|id| {
+        let Ok(uuid) = id.trim().parse::<Uuid>() else { return value(CORRELATION_HEADER).eq(id) };
+        let spellings = [id.to_owned(), uuid.to_string(), uuid.to_string().to_uppercase()];
         // The first event of a chain has no header, and passes on its own ID.
-        let is_first = id.parse::<Uuid>().ok().map(|id| Expr::col(("s", "event_id")).eq(dialect.uuid(id)));
-        is_first.into_iter().fold(value(CORRELATION_HEADER).eq(id), sea_orm::ExprTrait::or)
+        value(CORRELATION_HEADER).is_in(spellings).or(Expr::col(("s", "event_id")).eq(dialect.uuid(uuid)))
     });
     Condition::all()
         .add_option(is_correlated)

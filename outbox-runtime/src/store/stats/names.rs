@@ -1,4 +1,4 @@
-//! The names of consumers and aggregate types.
+//! The names of consumers, sagas and aggregate types.
 
 use std::collections::BTreeSet;
 
@@ -13,6 +13,19 @@ use crate::{db::StoreError, event::OrderingKey};
 /// Returns [`StoreError`] if the inbox tables are missing or the query fails.
 pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     Ok(fetch::<String>(db, "SELECT consumer_name FROM outbox_consumer_registry", &[]).await?.into_iter().collect())
+}
+
+/// Returns the names of the sagas that have instances. Finds each with one index lookup.
+#[cfg(feature = "sagas")]
+pub(crate) async fn sagas(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    let sql = "SELECT saga_name FROM outbox_consumer_sagas WHERE saga_name > $1 ORDER BY saga_name LIMIT 1";
+    let mut names = BTreeSet::new();
+    let mut last = String::new();
+    while let Some(name) = fetch::<String>(db, sql, &[Value::from(last.as_str())]).await?.pop() {
+        last.clone_from(&name);
+        names.insert(name);
+    }
+    Ok(names)
 }
 
 /// Returns the aggregate types of which any consumer has applied or parked an event. The new name of a renamed
