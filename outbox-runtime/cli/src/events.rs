@@ -10,7 +10,7 @@ use outbox_runtime::{
         repair::Target,
         unstable::{
             MISSED_HEADER, StoredError, consumptions,
-            events::{self, EventDetails, EventFilter, EventState, LoggedEvent},
+            events::{self, ConsumerReplacement, EventDetails, EventFilter, EventState, LoggedEvent},
             installed_schemas, redacted_error, tenant_of,
         },
     },
@@ -155,7 +155,8 @@ pub(super) async fn run(
                 let error = event.error.as_deref().map(StoredError::without_kind);
                 event.error = error.map(|error| visible_error(&event.event_type, &error, display)).transpose()?;
                 let superseded_in = superseding_consumers(db, &event, &stored).await?;
-                show(&event, &stored, &superseded_in, display)
+                let replacements = events::replacements(db, *event_id).await?;
+                show(&event, &stored, &superseded_in, &replacements, display)
             }
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
@@ -296,6 +297,7 @@ fn show(
     event: &LoggedEvent,
     stored: &EventDetails,
     superseded_in: &[String],
+    replacements: &[ConsumerReplacement],
     display: &DisplayArgs,
 ) -> Result<Output, CliError> {
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
@@ -343,12 +345,41 @@ fn show(
     let repair = repair.transpose()?;
     line("headers", &stored.headers);
     let _ = write!(text, "payload\n{payload:#}");
+    if let Some(published) = repair.as_ref().and_then(|repair| repair.get("payload")).filter(|json| !json.is_null()) {
+        let _ = write!(text, "\npublished replacement\n{published:#}");
+    }
+    let mut replaced_in = Vec::new();
+    for replacement in replacements {
+        let output = show_replacement(replacement, display)?;
+        let _ = write!(text, "\n\n{}", output.text);
+        replaced_in.push(output.json);
+    }
     let details = [
         ("ordering_key", key.to_string().into()),
         ("headers", stored.headers.clone()),
         ("payload", payload),
         ("repair", repair.into()),
+        ("replaced_in", replaced_in.into()),
         ("superseded_in", superseded_in.into()),
     ];
     Ok(Output::new(text, with_fields(to_json(event), details)))
+}
+
+fn show_replacement(replacement: &ConsumerReplacement, display: &DisplayArgs) -> Result<Output, CliError> {
+    let ConsumerReplacement { consumer, actor, reason, repaired_at, event, .. } = replacement;
+    let repaired_at = format_time(*repaired_at);
+    let payload = match event {
+        Some(event) => visible_payload(&event.event_type, event.schema_version, &event.payload, display)?,
+        None => Value::Null,
+    };
+    let title = escape(&format!("replaced in consumer {consumer} by {actor}, {repaired_at}: {reason}"));
+    let text = format!("{title}\n{payload:#}");
+    let json = json!({
+        "consumer": consumer,
+        "actor": actor,
+        "reason": reason,
+        "repaired_at": repaired_at,
+        "payload": payload,
+    });
+    Ok(Output::new(text, json))
 }

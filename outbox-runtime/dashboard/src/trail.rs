@@ -7,7 +7,7 @@ use outbox_runtime::{
     admin::{
         self, Consumption, Schema,
         unstable::{
-            events::{self, LoggedEvent},
+            events::{self, ConsumerReplacement, LoggedEvent},
             tenant_of,
         },
     },
@@ -18,8 +18,8 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        PAGE_SIZE, badge, event_url, instance_name, parked_event_url, short_id, state_badge, table, tenant_suffix,
-        time, url,
+        PAGE_SIZE, badge, event_url, instance_name, message, parked_event_url, short_id, state_badge, table,
+        tenant_suffix, time, url,
     },
     page::{Context, PageError},
     payload::{self, Visibility},
@@ -74,6 +74,8 @@ pub(super) async fn attempts(
 pub(super) struct Trail {
     id: Uuid,
     consumers: Vec<(String, Consumption)>,
+    replacements: Vec<ConsumerReplacement>,
+    visibility: Visibility,
     failures: Vec<Markup>,
     /// `None` without an outbox.
     caused: Option<Vec<LoggedEvent>>,
@@ -95,11 +97,13 @@ impl Trail {
         let caused =
             if context.has(Schema::Outbox).await? { Some(events::caused_by(db, id, PAGE_SIZE).await?) } else { None };
         let caused_table = event_table(context, caused.as_deref().unwrap_or_default()).await?;
-        Ok(Self { id, consumers, failures, caused, caused_table })
+        let replacements = events::replacements(db, id).await?;
+        Ok(Self { id, consumers, replacements, visibility, failures, caused, caused_table })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.caused.as_ref().is_none_or(Vec::is_empty)
+        self.replacements.is_empty()
+            && self.caused.as_ref().is_none_or(Vec::is_empty)
             && self.consumers.iter().all(|(_, state)| matches!(state, Consumption::TimedOut | Consumption::Halted(_)))
     }
 
@@ -109,6 +113,14 @@ impl Trail {
         };
         let search = format!("events?caused_by={}", self.id);
         html! {
+            @for replacement in &self.replacements {
+                h2 { "Replacement in consumer " (replacement.consumer) }
+                p.notice.note {
+                    "Replaced by " (replacement.actor) ", " (time(replacement.repaired_at)) ": " (message(&replacement.reason))
+                }
+                @if let Some(event) = &replacement.event { (payload::panels("Replacement", event, self.visibility)) }
+                @else { p.muted { "The stored replacement is corrupt." } }
+            }
             @if !self.consumers.is_empty() {
                 h2 { "Consumers in this database" }
                 (table(&["Consumer", "State"], &rows))
@@ -126,7 +138,9 @@ impl Trail {
     }
 
     fn state(&self, consumer: &str, consumption: &Consumption) -> Markup {
+        let is_replaced = self.replacements.iter().any(|replacement| replacement.consumer == consumer);
         match consumption {
+            Consumption::Applied if is_replaced => badge("good", "applied the replacement"),
             Consumption::Applied => badge("good", "applied"),
             Consumption::Unhandled => badge("note", "unhandled"),
             Consumption::Skipped => badge("warning", "skipped"),

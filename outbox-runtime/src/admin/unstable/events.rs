@@ -17,15 +17,21 @@ use chrono::DateTime;
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-pub use crate::store::outbox::{
-    details::{EventDetails, RepairDetails},
-    log::{EventFilter, EventState, LoggedEvent},
+pub use crate::store::{
+    inbox::repeats::ConsumerReplacement,
+    outbox::{
+        details::{EventDetails, RepairDetails},
+        log::{EventFilter, EventState, LoggedEvent},
+    },
 };
 use crate::{
+    admin::migrations::installed_schemas,
     db::StoreError,
     store::{
+        inbox::registry,
+        migrations::Schema,
         outbox::{
-            details,
+            details, history,
             log::{self, MAX_SCANNED},
         },
         preview,
@@ -116,6 +122,38 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
     // Cleanup may have deleted the event since the first query.
     let Some(stored) = details::load(db, event_id).await? else { return Ok(None) };
     Ok(Some((event, stored)))
+}
+
+/// Returns the latest replacement of an event in each consumer of this database, or none if the role cannot read them.
+///
+/// Omits a replacement that a projection's rebuild has forgotten. An erasure in this database's log applies to the
+/// result even if the consumer has not received it yet.
+///
+/// # Errors
+/// Returns [`StoreError`] if a query fails.
+pub async fn replacements(db: &DatabaseConnection, event_id: Uuid) -> Result<Vec<ConsumerReplacement>, StoreError> {
+    let schemas = installed_schemas(db).await?;
+    let mut replacements = Vec::new();
+    if !schemas.contains(&Schema::Inbox) {
+        return Ok(replacements);
+    }
+    let consumers = StoreError::unless_denied(registry::list(db).await)?.unwrap_or_default();
+    for consumer in consumers {
+        let latest = StoreError::unless_denied(ConsumerReplacement::latest(db, &consumer.name, event_id).await)?;
+        let Some(mut replacement) = latest.flatten() else { continue };
+        if consumer.record.is_projection() && replacement.repaired_at <= consumer.record.repairs_since() {
+            continue;
+        }
+        if schemas.contains(&Schema::Outbox)
+            && let Some(event) = &replacement.event
+        {
+            let context = &event.context;
+            let markers = history::erasures_after(db, context.ordering_key(), context.aggregate_sequence).await?;
+            replacement.erase(&markers);
+        }
+        replacements.push(replacement);
+    }
+    Ok(replacements)
 }
 
 /// Returns the JSON text of a payload that [`find`] or [`envelope`](crate::admin::repair::envelope) did not parse.

@@ -1,11 +1,12 @@
-//! Reads the repairs that a projection repeats when it is rebuilt, from `outbox_consumer_repairs`.
+//! Reads skips and replacements from `outbox_consumer_repairs`. A projection repeats them when it is rebuilt, and the
+//! tools show the replacements of an event.
 //!
 //! A skip without a replacement has discarded a duplicate or a conflict, and does not concern the event in the log.
 
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult};
 use uuid::Uuid;
 
 use super::{
@@ -13,9 +14,10 @@ use super::{
     scope::{ConsumerScope, aggregate_key_of},
 };
 use crate::{
-    db::{Decode as _, FromRow, StoreError, autocommit},
-    event::{Envelope, Erased, Payload as _, erase_copy},
+    db::{Decode as _, FromRow, Row as _, StoreError, autocommit},
+    event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy},
     sort::CollectMap as _,
+    store::preview,
 };
 
 /// The latest skip or replacement of an event.
@@ -71,10 +73,7 @@ impl Repeats {
         let sql = "SELECT replacement AS envelope FROM outbox_consumer_repairs WHERE repair_id = $1";
         let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(repair.id)])).await?;
         let Some(Ok(mut event)) = row.as_ref().map(envelope::from_row) else { return Ok(None) };
-        let key = aggregate_key_of(&event.context);
-        for marker in markers.iter().filter(|marker| aggregate_key_of(&marker.context) == key) {
-            erase_copy(&mut event, &Erased::load(marker).unwrap_or_default());
-        }
+        apply_erasures(&mut event, markers);
         Ok(Some(event))
     }
 
@@ -91,4 +90,67 @@ impl Repeats {
         let values = [kind.into(), self.scope.dialect().timestamp(since)];
         Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, values)).await?.is_some())
     }
+}
+
+/// The payload that an operator has given one consumer in place of an event's own.
+#[derive(Clone, Debug, FromRow)]
+#[non_exhaustive]
+pub struct ConsumerReplacement {
+    /// The name of the consumer.
+    #[row("consumer_name")]
+    pub consumer: String,
+    /// The person or process that made the repair.
+    pub actor: String,
+    /// The reason given for the repair.
+    pub reason: String,
+    /// When the repair was made, by the database clock.
+    pub repaired_at: DateTime<Utc>,
+    /// The event with its new payload, or `None` if it is corrupt. A very large payload is not parsed.
+    #[row(with = preview_replacement)]
+    pub event: Option<Envelope>,
+}
+
+impl ConsumerReplacement {
+    /// Returns the consumer's latest replacement of the event. Removing a consumer clears its replacements.
+    pub(crate) async fn latest(
+        db: &DatabaseConnection,
+        consumer: &str,
+        event_id: Uuid,
+    ) -> Result<Option<Self>, StoreError> {
+        let scope = ConsumerScope::new(db, consumer)?;
+        let sql = format!(
+            "SELECT consumer_name, actor, reason, repaired_at, {} AS envelope FROM outbox_consumer_repairs
+             WHERE consumer_name = $1 AND event_id = $2 AND kind = 'replace' AND replacement IS NOT NULL
+             ORDER BY repaired_at DESC, repair_id DESC LIMIT 1",
+            preview::as_text(scope.dialect(), "replacement")
+        );
+        autocommit::fetch_optional(db, &scope.event_statement(sql, event_id, [])).await
+    }
+
+    /// Clears what the consumer will clear once it has received `markers`, the later erasures in the event's sequence.
+    pub(crate) fn erase(&mut self, markers: &[Envelope]) {
+        let Some(event) = &mut self.event else { return };
+        let is_unparsed = event.payload.as_str().is_some_and(preview::is_too_large);
+        if apply_erasures(event, markers) {
+            ERASED_TEXT.clone_into(&mut self.reason);
+            if is_unparsed {
+                event.payload = ERASED_TEXT.into();
+            }
+        }
+    }
+}
+
+fn preview_replacement(row: &QueryResult) -> Option<Envelope> {
+    envelope::decode_with(&row.get::<String>("envelope").ok()?, preview::parse).ok()
+}
+
+/// Erases `event` with those of `markers` that concern its aggregate. Returns whether there are any.
+fn apply_erasures(event: &mut Envelope, markers: &[Envelope]) -> bool {
+    let key = aggregate_key_of(&event.context);
+    let mut is_erased = false;
+    for marker in markers.iter().filter(|marker| aggregate_key_of(&marker.context) == key) {
+        erase_copy(event, &Erased::load(marker).unwrap_or_default());
+        is_erased = true;
+    }
+    is_erased
 }

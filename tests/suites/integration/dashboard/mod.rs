@@ -7,6 +7,7 @@ mod follow;
 mod groups;
 mod memory;
 mod repairs;
+mod replaced;
 mod search;
 mod security;
 mod shards;
