@@ -8,7 +8,10 @@ use std::{
 use metrics::{Label, gauge};
 use sea_orm::DatabaseConnection;
 
-use super::status::{self, Status};
+use super::{
+    doctor::check_status,
+    status::{self, Status},
+};
 use crate::{
     db::StoreError,
     store::{
@@ -23,7 +26,7 @@ use crate::{
     telemetry::{metrics as names, quiet},
 };
 
-/// Updates the [gauges](crate::metrics) for the backlog, consumers, parked events, sagas, slots and table sizes.
+/// Updates the [gauges](crate::metrics) for findings, the backlog, consumers, sagas, slots and table sizes.
 ///
 /// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
 /// database is enough. Tables that are missing or that the role cannot read are omitted.
@@ -104,6 +107,7 @@ impl Sampler {
             let has_table = |name: &str| side.tables().contains(&name) && tables.iter().any(|table| table.name == name);
             if let Some(status) = StoreError::unless_denied(status::read(&self.db, has_table).await)? {
                 values.extend(status_gauges(&status));
+                values.extend(finding_gauges(&status));
             }
         }
         for table in tables {
@@ -137,6 +141,20 @@ impl Drop for Outcome<'_> {
     fn drop(&mut self) {
         self.sampler.report_outcome(self.has_failed);
     }
+}
+
+fn finding_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {
+    let mut values = Vec::new();
+    for (alert, name) in check_status(status, &[]).into_iter().flat_map(|finding| finding.alerts) {
+        let labels = vec![
+            ("finding", alert.name.to_owned()),
+            ("name", name),
+            ("severity", alert.severity.to_owned()),
+            ("delay", alert.delay.to_owned()),
+        ];
+        values.push(((names::FINDING, labels), 1.0));
+    }
+    values
 }
 
 fn status_gauges(status: &Status) -> Vec<(GaugeKey, f64)> {

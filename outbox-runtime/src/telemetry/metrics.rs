@@ -154,6 +154,12 @@ define_metrics! {
     SAMPLE_FAILED: Gauge("outbox_sample_failed", ["database"]),
         "1 if the last sample of the database failed or was cancelled, otherwise 0.";
 
+    /// `finding` is the heading of a runbook, such as `OutboxNoRelay`. `name` is the consumer, saga or slot, and is
+    /// otherwise empty. An alert of `severity`, which is `critical` or `warning`, is due once the finding has lasted
+    /// for `delay`, such as `5m`. A series appears when a sample first makes its finding.
+    FINDING: Gauge("outbox_finding", ["database", "finding", "name", "severity", "delay"]),
+        "1 while `outbox doctor` finds a condition that needs an operator if it lasts, otherwise 0.";
+
     /// Includes parked events. More than 20,000 events are estimated, except on SQLite. With a relay beside the feed,
     /// this is the relay's backlog.
     PENDING: Gauge("outbox_pending_events", ["database"]),

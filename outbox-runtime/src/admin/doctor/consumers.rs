@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age, passed};
+use super::{
+    alert,
+    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age, passed},
+};
 use crate::{
     admin::{repair::Reason, status::Status},
     store::{
@@ -18,9 +21,13 @@ use crate::{
     telemetry::{format_duration, shell_word},
 };
 
-/// A dependency can ask for a delay of minutes. Matches `OutboxConsumerDependencyUnavailable`.
+/// A dependency can ask for a delay of minutes.
 const UNAVAILABLE_THRESHOLD: Duration = Duration::from_mins(15);
-
+/// Most brokers redeliver an event within a minute, so the event of an older gap is probably lost.
+const GAP_THRESHOLD: Duration = Duration::from_mins(10);
+/// Old instances receive newer versions of events until a rolling deployment has finished.
+const NEWER_VERSION_THRESHOLD: Duration = Duration::from_mins(30);
+const MAX_VERIFICATION_AGE: Duration = Duration::from_hours(24);
 const MAX_CONSUMER_LAG: u64 = 1_000;
 
 /// Completes the remedies that verify a consumer of another database's events.
@@ -44,39 +51,40 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
     };
     let quoted = shell_word(name);
     let check_logs = "check its last error with `outbox consumers list`, and its logs";
+    let (ready, total) = (consumer.ready_instances(), instances.len());
     if let Some(stopped_for) = consumer.stopped_for {
         // A deployment may stop the old instance before it starts the new one.
         let severity = if stopped_for < HEARTBEAT_TIMEOUT { Severity::Note } else { Severity::Problem };
         let remedy =
             format!("start it. If it is no longer needed, run `outbox consumers remove {quoted} --reason TEXT`");
-        findings.push(describe(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy));
+        let stopped = describe(severity, format!("has been stopped for {} s", stopped_for.as_secs()), &remedy);
+        findings.push(stopped.raising_if(severity == Severity::Problem, alert::CONSUMER_STOPPED, name));
     }
     if let Some(paused_for) = consumer.paused_for {
         let remedy = format!("run `outbox consumers resume {quoted} --reason TEXT` before a broker's retention ends");
-        findings.push(describe(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy));
+        let paused = describe(Severity::Warning, format!("has been paused for {} s", paused_for.as_secs()), &remedy);
+        findings.push(paused.raising(alert::CONSUMER_PAUSED, name));
     }
     let mut started = instances.iter().filter(|instance| instance.age >= HEARTBEAT_TIMEOUT);
-    if let Some(problem) = started.find_map(|instance| instance.problem.as_ref()) {
-        let ready = consumer.ready_instances();
-        let total = instances.len();
+    let problem = started.find_map(|instance| instance.problem.as_ref());
+    if let Some(problem) = problem {
         let found = format!("has {ready} of {total} instances ready: {problem}");
-        findings.push(match &consumer.last_error {
+        let unready = match &consumer.last_error {
             Some((age, error)) => {
                 let found = format!("{found}; last error, {} s ago", age.as_secs());
                 describe(Severity::Warning, found, check_logs).quoting(error)
             }
             None => describe(Severity::Warning, found, check_logs),
-        });
+        };
+        findings.push(unready.raising_if(ready < total, alert::CONSUMER_NOT_READY, name));
     }
     let lag = consumer.lag.unwrap_or(0);
     let is_blocked = matches!(consumer.state, ConsumerState::Halted | ConsumerState::Waiting);
     match consumer.state {
         ConsumerState::Stalled => {
-            findings.push(describe(
-                Severity::Warning,
-                format!("is {lag} events behind and is making no progress"),
-                check_logs,
-            ));
+            let found = format!("is {lag} events behind and is making no progress");
+            let stalled = describe(Severity::Warning, found, check_logs);
+            findings.push(stalled.raising_if(consumer.paused_for.is_none(), alert::CONSUMER_BEHIND, name));
         }
         _ if lag > MAX_CONSUMER_LAG && consumer.paused_for.is_none() && !is_blocked => {
             let remedy = if consumer.is_projection || consumer.is_index {
@@ -85,11 +93,8 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
                 "if the lag does not shrink, speed up the handlers, use batches or raise `concurrency`"
             };
             let cause = consumer.unbatched_reason.as_ref().map(|why| format!(" and does not batch, because {why}"));
-            findings.push(describe(
-                Severity::Warning,
-                format!("is {lag} events behind{}", cause.unwrap_or_default()),
-                remedy,
-            ));
+            let found = format!("is {lag} events behind{}", cause.unwrap_or_default());
+            findings.push(describe(Severity::Warning, found, remedy).raising(alert::CONSUMER_BEHIND, name));
         }
         _ => {}
     }
@@ -98,17 +103,16 @@ pub(super) fn check_consumer(consumer: &ConsumerHealth) -> Vec<Finding> {
             "recover the events with `outbox verify --consumer {quoted} --repair --reason TEXT`, and raise the \
              broker's retention. This warning ends after an hour"
         );
-        findings.push(describe(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy));
+        let missed = describe(Severity::Warning, "has missed messages, which its broker dropped".to_owned(), &remedy);
+        findings.push(missed.raising(alert::CONSUMER_LOST_MESSAGES, name));
     }
-    if findings.is_empty() {
-        let ready = consumer.ready_instances();
-        let total = instances.len();
+    // An instance that is starting passes the check, but a crash loop has one for long enough to raise the alert.
+    let is_starting = ready < total && problem.is_none();
+    if findings.is_empty() || is_starting {
         let describe = |age| format!(" as of {} ago; an idle one that runs alone reports rarely", format_age(age));
         let caveat = instances.iter().find_map(|instance| instance.quiet_for).map(describe).unwrap_or_default();
-        findings.push(passed(
-            "consumer health",
-            format!("consumer `{name}` has {ready} of {total} instances ready{caveat}"),
-        ));
+        let found = format!("consumer `{name}` has {ready} of {total} instances ready{caveat}");
+        findings.push(passed("consumer health", found).raising_if(is_starting, alert::CONSUMER_NOT_READY, name));
     }
     findings
 }
@@ -121,24 +125,28 @@ pub(super) fn check_verification(consumer: &ConsumerHealth) -> Finding {
         let remedy = format!("{remedy}, or set `verify_every` on its service");
         return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
     };
+    let is_stale = age > MAX_VERIFICATION_AGE;
     let age = format_duration(Duration::from_secs(age.as_secs()));
     let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");
-    match last.verdict {
+    let checked = match last.verdict {
+        Verdict::Complete if is_stale => finding("verification", Severity::Note, found("has lost no events"), &remedy),
         Verdict::Complete => passed("verification", found("has lost no events")),
-        Verdict::Unknown => finding("verification", Severity::Warning, found("is not known to be complete"), &remedy),
+        Verdict::Unknown => finding("verification", Severity::Warning, found("is not known to be complete"), &remedy)
+            .raising(alert::VERIFY_UNKNOWN, name),
         Verdict::Lost => {
             // The events that a projection needs a rebuild for are not counted.
             let result = match last.lost {
                 0 => "needed a rebuild".to_owned(),
                 events => format!("has lost {}", count(events, "event")),
             };
-            finding("verification", Severity::Problem, found(&result), &remedy)
+            finding("verification", Severity::Problem, found(&result), &remedy).raising(alert::VERIFY_LOST, name)
         }
-    }
+    };
+    checked.raising_if(is_stale, alert::VERIFY_STALE, name)
 }
 
 /// Returns `None` for events that are only blocked by another parked event.
-pub(super) fn check_parked(parked: &ParkedCount) -> Option<Finding> {
+pub(super) fn check_parked(parked: &ParkedCount, consumers: &[ConsumerHealth]) -> Option<Finding> {
     let reason = parked.reason.as_ref()?;
     let consumer = &parked.consumer;
     let events = count(parked.events, "event");
@@ -163,14 +171,21 @@ pub(super) fn check_parked(parked: &ParkedCount) -> Option<Finding> {
              To see the gaps, {remedy}"
         );
     }
-    let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
-    let keeps_failing = match reason {
-        Reason::Failing => parked.oldest >= FAILING_THRESHOLD,
-        Reason::Unavailable => parked.oldest >= UNAVAILABLE_THRESHOLD,
-        _ => false,
+    let (alert, threshold, late_severity) = match reason {
+        Reason::Quarantined => (alert::CONSUMER_QUARANTINED, Duration::ZERO, Severity::Problem),
+        Reason::SequenceConflict => (alert::CONSUMER_CONFLICT, Duration::ZERO, Severity::Problem),
+        Reason::Failing => (alert::CONSUMER_FAILING, FAILING_THRESHOLD, Severity::Problem),
+        Reason::Unavailable => (alert::CONSUMER_DEPENDENCY_UNAVAILABLE, UNAVAILABLE_THRESHOLD, Severity::Problem),
+        Reason::Gap => (alert::CONSUMER_GAP, GAP_THRESHOLD, Severity::Warning),
+        Reason::NewerVersion => (alert::CONSUMER_TOO_OLD, NEWER_VERSION_THRESHOLD, Severity::Warning),
+        _ => return Some(finding("consumers", Severity::Warning, found, &remedy)),
     };
-    let severity = if needs_operator || keeps_failing { Severity::Problem } else { Severity::Warning };
-    Some(finding("consumers", severity, found, &remedy))
+    let is_late = parked.oldest >= threshold;
+    // A halted projection has its own alert.
+    let is_halted_by_failure = matches!(reason, Reason::Failing)
+        && consumers.iter().any(|one| one.name == *consumer && matches!(one.progress, ConsumerProgress::Halted { .. }));
+    let severity = if is_late { late_severity } else { Severity::Warning };
+    Some(finding("consumers", severity, found, &remedy).raising_if(is_late && !is_halted_by_failure, alert, consumer))
 }
 
 pub(super) fn check_job(FailingJob { consumer, name, failing_for }: &FailingJob) -> Option<Finding> {
@@ -188,7 +203,8 @@ pub(super) fn check_versions(consumer: &ConsumerHealth) -> Option<Finding> {
     let (problem, remedy) = mismatch.explain(&consumer.name);
     let severity =
         if mismatch.is_stuck() && !mismatch.is_owner_running { Severity::Problem } else { Severity::Warning };
-    Some(finding("consumers", severity, format!("`{}`: {problem}", consumer.name), &remedy))
+    let mismatched = finding("consumers", severity, format!("`{}`: {problem}", consumer.name), &remedy);
+    Some(mismatched.raising_if(!mismatch.is_owner_running, alert::CONSUMER_NEEDS_ATTENTION, &consumer.name))
 }
 
 pub(super) fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
@@ -225,5 +241,11 @@ pub(super) fn check_progress(consumer: &ConsumerHealth) -> Option<Finding> {
         ConsumerProgress::Filling { .. } => (Severity::Note, "wait for the fill to finish"),
         _ => return None,
     };
-    Some(finding("consumers", severity, found, remedy))
+    // A catch-up without an instance is reported as a stopped consumer.
+    let needs_attention = severity == Severity::Problem && !matches!(progress, ConsumerProgress::CatchingUp { .. });
+    Some(finding("consumers", severity, found, remedy).raising_if(
+        needs_attention,
+        alert::CONSUMER_NEEDS_ATTENTION,
+        name,
+    ))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use super::alert::{self, Alert};
 use crate::{
     admin::repair::Reason,
     db::StoreError,
@@ -13,7 +14,7 @@ use crate::{
 
 /// The delay after which publishing is considered stuck.
 pub(super) const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
-/// How long an event, a job or an index may keep failing before it is a problem. Matches `OutboxConsumerFailing`.
+/// How long an event, a job or an index may keep failing before it is a problem.
 pub(super) const FAILING_THRESHOLD: Duration = Duration::from_mins(2);
 
 /// The severity of a [`Finding`], ordered from least to most severe.
@@ -46,6 +47,8 @@ pub struct Finding {
     pub parked_event: Option<(String, Uuid)>,
     /// The offset in `found` of the error that it quotes.
     error_start: Option<usize>,
+    /// The alerts that the condition raises if it lasts, each with the name of its consumer, saga or slot, if any.
+    pub(crate) alerts: Vec<(Alert, String)>,
 }
 
 impl Finding {
@@ -61,6 +64,19 @@ impl Finding {
         self.found.push_str(": ");
         self.error_start = Some(self.found.len());
         self.found.push_str(error);
+        self
+    }
+
+    /// Adds an alert about the consumer, saga or slot `name`, which is empty for the outbox itself.
+    pub(super) fn raising(self, alert: Alert, name: &str) -> Self {
+        self.raising_if(true, alert, name)
+    }
+
+    /// Like [`raising`](Self::raising), for an alert that concerns only some cases of the condition.
+    pub(super) fn raising_if(mut self, is_raised: bool, alert: Alert, name: &str) -> Self {
+        if is_raised {
+            self.alerts.push((alert, name.to_owned()));
+        }
         self
     }
 
@@ -100,7 +116,8 @@ impl Finding {
         };
         let found = format!("projection `{name}` is {progress}; the event has waited for {}", format_age(*age));
         let parked_event = Some((name.to_owned(), *event_id));
-        Some(Self { parked_event, ..finding("consumers", Severity::Problem, found, &remedy) })
+        let halted = finding("consumers", Severity::Problem, found, &remedy).raising(alert::PROJECTION_HALTED, name);
+        Some(Self { parked_event, ..halted })
     }
 }
 
@@ -121,7 +138,8 @@ pub(super) fn passed(subject: &'static str, found: impl Into<String>) -> Finding
 }
 
 pub(super) fn finding(subject: &'static str, severity: Severity, found: impl Into<String>, remedy: &str) -> Finding {
-    Finding { subject, severity, found: found.into(), remedy: remedy.to_owned(), parked_event: None, error_start: None }
+    let (found, remedy) = (found.into(), remedy.to_owned());
+    Finding { subject, severity, found, remedy, parked_event: None, error_start: None, alerts: Vec::new() }
 }
 
 /// A missing privilege or a timeout on a large log must not hide the other findings.

@@ -1,5 +1,6 @@
 //! Diagnoses problems with the database, relays and consumers, and suggests remedies.
 
+mod alert;
 mod consumers;
 mod finding;
 mod log;
@@ -10,8 +11,11 @@ mod publishing;
 mod run;
 mod sagas;
 mod settings;
+mod status;
 mod subscriptions;
 mod tables;
 
 pub use finding::{Finding, Severity};
 pub use run::{examine, examine_quickly};
+#[cfg(feature = "metrics")]
+pub(super) use status::check_status;

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use super::finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age};
+use super::{
+    alert,
+    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age},
+};
 use crate::{
     db::StoreError,
     store::{
@@ -32,7 +35,8 @@ pub(super) fn check_documents(index: &ConsumerHealth) -> Option<Finding> {
     );
     // Like a quarantined event, a rejected document needs an operator.
     let is_problem = index.has_rejected_documents || *failing_for >= Some(FAILING_THRESHOLD);
-    Some(finding("consumers", if is_problem { Severity::Problem } else { Severity::Warning }, found, &remedy))
+    let failing = finding("consumers", if is_problem { Severity::Problem } else { Severity::Warning }, found, &remedy);
+    Some(failing.raising_if(index.paused_for.is_none(), alert::INDEX_DOCUMENTS_FAILING, name))
 }
 
 /// Counts the erasures that each halted projection has yet to apply. Scans the log if there is such a projection.
@@ -101,5 +105,5 @@ pub(super) fn check_projection_lag(consumer: &ConsumerHealth) -> Option<Finding>
         }
     );
     (lag > MAX_PROJECTION_LAG && consumer.paused_for.is_none())
-        .then(|| finding("consumer health", Severity::Warning, found, &remedy))
+        .then(|| finding("consumer health", Severity::Warning, found, &remedy).raising(alert::PROJECTION_LAGS, name))
 }

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use chrono::SecondsFormat;
 
-use super::finding::{Finding, STUCK_THRESHOLD, Severity, count, finding, passed};
+use super::{
+    alert,
+    finding::{Finding, STUCK_THRESHOLD, Severity, count, finding, format_age, passed},
+};
 use crate::{
     admin::status::Status,
     store::{
@@ -72,12 +75,13 @@ pub(super) fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding>
     }
     let live = status.relays.iter().filter(|relay| relay.is_live).count();
     let free = status.lanes.iter().filter(|lane| lane.relay.is_none()).count();
+    let is_stuck = status.backlog.oldest_ready > Some(STUCK_THRESHOLD);
     let mut findings = Vec::new();
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
         let pending = count(status.backlog.pending, "event");
         let found = format!("no relay is running, with {pending} pending");
-        if status.lacks_transport {
+        let missing = if status.lacks_transport {
             let found = format!("no consumer has subscribed to this outbox, with {pending} pending");
             let remedy = "start a consumer of the database transport; if one has exited, check its logs. To publish \
                 to a broker instead, start a relay";
@@ -90,7 +94,9 @@ pub(super) fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding>
         } else {
             let remedy = "start a relay, or a consumer of the database transport; if one has exited, check its logs";
             finding("relays", severity, found, remedy)
-        }
+        };
+        let is_needed = !status.lacks_transport || status.backlog.pending > 0;
+        missing.raising_if(is_needed, alert::NO_RELAY, "").raising_if(is_stuck, alert::EVENTS_NOT_PUBLISHED, "")
     } else if free > 0 {
         let found = format!("no running relay has claimed {free} of the {} lanes", status.lanes.len());
         let remedy = if status.relays.iter().all(|relay| !relay.is_live || (relay.is_standby && relay.error.is_some()))
@@ -100,7 +106,7 @@ pub(super) fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding>
             "check again after one lease period (15 s by default). If lanes remain unclaimed, a relay is disconnected \
              from the database or shutting down"
         };
-        finding("relays", Severity::Warning, found, remedy)
+        finding("relays", Severity::Warning, found, remedy).raising(alert::LANES_UNCLAIMED, "")
     } else {
         passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
     });
@@ -111,23 +117,41 @@ pub(super) fn check_relays(status: &Status, unserved: &[String]) -> Vec<Finding>
     findings.extend(status.relays.iter().filter_map(check_relay_error));
     if let Some(oldest) = status.backlog.oldest_ready.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
         let age = oldest.as_secs();
-        let severity = if oldest > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
+        let severity = if is_stuck { Severity::Problem } else { Severity::Warning };
         let found = format!("relays are running, but the oldest ready event has been pending for {age} s");
         let remedy = "watch the backlog with `outbox top`. If it does not shrink, the broker may be unavailable or \
             rejecting the credentials; check the relay's logs and health. Publishing resumes automatically, and no \
             events are lost";
-        findings.push(finding("broker", severity, found, remedy));
+        findings.push(finding("broker", severity, found, remedy).raising_if(is_stuck, alert::EVENTS_NOT_PUBLISHED, ""));
     }
     if live > status.lanes.len() {
         let found = format!("{live} relays share {} lanes", status.lanes.len());
         findings.push(finding("relays", Severity::Warning, found, "run at most one relay per lane"));
+    }
+    findings
+}
+
+/// Reports the pending events that wait for something other than a relay.
+pub(super) fn check_backlog(status: &Status) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(oldest) = status.backlog.oldest_ready.filter(|age| status.uses_only_feed() && *age > STUCK_THRESHOLD) {
+        // The check of each subscription reports how severe this is.
+        let found = format!("the oldest event has been queued for {}", format_age(oldest));
+        let remedy = "check that a consumer of the database transport is running, and check its logs";
+        findings.push(finding("backlog", Severity::Note, found, remedy).raising(alert::EVENTS_NOT_PUBLISHED, ""));
+    }
+    if status.backlog.retrying() > 0 {
+        let found = format!("publishing is being retried for {}", count(status.backlog.retrying(), "aggregate"));
+        let remedy = "if this lasts, find the errors with `outbox events list --state retrying`";
+        findings.push(finding("backlog", Severity::Note, found, remedy).raising(alert::EVENTS_RETRIED, ""));
     }
     if status.backlog.quarantined > 0 {
         let found = format!(
             "the outbox has {} that no relay could publish",
             count(status.backlog.quarantined, "quarantined event")
         );
-        findings.push(finding("quarantine", Severity::Problem, found, "run `outbox parked list`"));
+        let quarantined = finding("quarantine", Severity::Problem, found, "run `outbox parked list`");
+        findings.push(quarantined.raising(alert::EVENTS_QUARANTINED, ""));
     }
     findings
 }
@@ -138,7 +162,7 @@ pub(super) fn check_timers(status: &Status) -> Option<Finding> {
                   and look for a long transaction that has locked the aggregate. A recurring timer needs a service \
                   that declares it; if its schedule was removed, run `outbox timers cancel TIMER_ID --reason TEXT`";
     let found = format!("the outbox has {}", count(overdue, "overdue timer"));
-    (overdue > 0).then(|| finding("timers", Severity::Problem, found, remedy))
+    (overdue > 0).then(|| finding("timers", Severity::Problem, found, remedy).raising(alert::TIMERS_OVERDUE, ""))
 }
 
 fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
@@ -168,13 +192,16 @@ pub(super) fn check_slot(slot: &SlotInfo) -> Finding {
     let retained = retained_bytes >> 20;
     let found = format!("slot `{name}` is {state}, is {lag} MiB behind and retains {retained} MiB");
     let catch_up = "check the connector, and end long write transactions";
-    match state {
+    let is_filling = slot.retention_usage() > MAX_SLOT_RETENTION_USAGE;
+    let is_lagging = *lag_bytes > MAX_SLOT_LAG_BYTES;
+    let worst = match state {
         SlotState::Lost | SlotState::Missing => {
             let remedy = "drop the slot if it exists, and start the connector so that it takes a new snapshot. Cleanup \
                           is paused until then";
             finding("slots", Severity::Problem, format!("slot `{name}` is {state}"), remedy)
+                .raising(alert::SLOT_LOST, name)
         }
-        _ if slot.retention_usage() > MAX_SLOT_RETENTION_USAGE => {
+        _ if is_filling => {
             let found = format!("{found}, which is {:.0}% of its limit", slot.retention_usage() * 100.0);
             finding("slots", Severity::Problem, found, &format!("{catch_up}, or raise max_slot_wal_keep_size"))
         }
@@ -182,11 +209,16 @@ pub(super) fn check_slot(slot: &SlotInfo) -> Finding {
             let remedy = "start the connector, or wait for its snapshot. Cleanup is paused until then";
             finding("slots", Severity::Problem, found, remedy)
         }
-        SlotState::Active if *lag_bytes > MAX_SLOT_LAG_BYTES => finding("slots", Severity::Warning, found, catch_up),
+        SlotState::Active if is_lagging => finding("slots", Severity::Warning, found, catch_up),
         SlotState::Active if slot.headroom_bytes.is_none() => {
             let remedy = "set max_slot_wal_keep_size, so that a connector outage cannot fill the disk";
             finding("slots", Severity::Note, format!("{found}, without a limit"), remedy)
         }
         SlotState::Active => passed("slots", found),
-    }
+    };
+    // Each condition has its own alert, so that a connector that keeps restarting does not restart the lag's delay.
+    worst
+        .raising_if(is_filling, alert::SLOT_RETENTION_FILLS, name)
+        .raising_if(*state == SlotState::Inactive, alert::SLOT_INACTIVE, name)
+        .raising_if(is_lagging, alert::SLOT_LAGS, name)
 }

@@ -6,17 +6,15 @@ use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
 
 use super::{
-    consumers::{
-        add_outbox_advice, check_consumer, check_job, check_parked, check_progress, check_verification, check_versions,
-    },
+    consumers::{add_outbox_advice, check_job},
     finding::{Finding, Severity, finding, not_checked, passed},
     log::{check_local_types, check_retention, check_sequence_numbers, check_sequences},
     new_handlers::check_new_handlers,
     privileges::{check_access, check_privileges},
-    projections::{check_delayed_erasures, check_documents, check_omissions, check_projection_lag},
-    publishing::{check_feed, check_relays, check_slot, check_timers, find_unserved},
-    sagas::check_saga,
+    projections::{check_delayed_erasures, check_omissions},
+    publishing::find_unserved,
     settings::{check_idle_transactions, check_settings},
+    status::check_status,
     subscriptions::check_subscription,
     tables::{check_disk, check_indexes, describe_tables},
 };
@@ -163,30 +161,17 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
                 // Other findings report an inbox that cannot be read.
                 let inputs = consumers::inputs(db).await.unwrap_or_default();
                 let unserved = find_unserved(&status, &inputs);
-                if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
-                    findings.extend(check_relays(&status, &unserved));
-                }
-                findings.extend(check_feed(&status));
-                findings.extend(check_timers(&status));
-                findings.extend(status.debezium_slot.as_ref().map(check_slot));
+                findings.extend(check_status(&status, &unserved));
                 if has_outbox {
                     findings.extend(check_publication(db).await);
                 }
-                findings.extend(status.consumers.iter().flat_map(check_consumer));
-                findings.extend(status.parked.iter().filter_map(check_parked));
                 if !status.parked.is_empty() {
                     let jobs = StoreError::unless_denied(overview::failing_jobs(db).await)?;
                     findings.extend(jobs.iter().flatten().filter_map(check_job));
                 }
-                findings.extend(status.consumers.iter().filter_map(check_progress));
-                findings.extend(status.consumers.iter().filter_map(check_versions));
-                findings.extend(status.consumers.iter().filter_map(check_documents));
-                findings.extend(status.consumers.iter().filter_map(check_projection_lag));
                 for projection in status.consumers.iter().filter(|consumer| consumer.is_projection) {
                     findings.extend(check_omissions(db, &projection.name).await?);
                 }
-                findings.extend(status.consumers.iter().map(check_verification));
-                findings.extend(status.sagas.iter().flat_map(check_saga));
                 add_outbox_advice(&mut findings, &status, &inputs);
                 if status.uses_only_feed() {
                     cut_off = unserved;

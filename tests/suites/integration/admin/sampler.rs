@@ -13,8 +13,10 @@ use outbox_runtime::{
 use outbox_test_support::{
     Kind, TestDb,
     consumer::run_and_stop,
+    cost::cost,
     database_transport::{run_relay, subscribe},
     fixtures,
+    load::{FillSpec, fill},
     metrics::{gauges, sample},
     relay::save_orders,
     retention::age,
@@ -34,12 +36,16 @@ async fn consumer_needs_attention_while_it_waits_or_needs_a_rebuild() {
     let db = TestDb::new(Kind::Sqlite).await;
     let recorder = DebuggingRecorder::new();
     run_and_stop(billing(&db), &[]).await;
+    let sampler = Sampler::new(db.conn.clone());
     for (field, expected) in [("waiting", 1.0), ("missing_log", 0.0), ("needs_rebuild", 1.0)] {
         let why = if field == "needs_rebuild" { r#"["why"]"# } else { r#""why""# };
         db.run(&format!(r#"UPDATE outbox_consumer_registry SET record = '{{"stage": "live", "{field}": {why}}}'"#))
             .await;
-        sample(&Sampler::new(db.conn.clone()), &recorder).await;
-        assert_eq!(gauges(&recorder.snapshotter())["outbox_consumer_needs_attention{consumer=billing}"], expected);
+        sample(&sampler, &recorder).await;
+        let values = gauges(&recorder.snapshotter());
+        assert_eq!(values["outbox_consumer_needs_attention{consumer=billing}"], expected);
+        let finding = "outbox_finding{finding=OutboxConsumerNeedsAttention,name=billing,severity=warning,delay=5m}";
+        assert_eq!(values[finding], expected);
     }
 }
 
@@ -103,6 +109,70 @@ async fn gauges_reflect_table_contents(db: TestDb) {
     let values = gauges(&snapshotter);
     assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
     assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn findings_outlast_a_failed_sample_and_are_zero_once_resolved(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 1, 1).await;
+    age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    db.run(PARK_ALL_EVENTS).await;
+    db.run("UPDATE outbox_consumer_parked SET reason = 'quarantined'").await;
+    let sampler = Sampler::new(db.conn.clone());
+    let recorder = DebuggingRecorder::new();
+    let expect_findings = |expected: f64| {
+        let mut values = gauges(&recorder.snapshotter());
+        values.retain(|name, _| name.starts_with(metrics::FINDING));
+        let series = [
+            "outbox_finding{finding=OutboxConsumerQuarantined,name=billing,severity=warning,delay=1m}",
+            "outbox_finding{finding=OutboxEventsNotPublished,name=,severity=critical,delay=1m}",
+            "outbox_finding{finding=OutboxNoRelay,name=,severity=critical,delay=5m}",
+        ];
+        assert_eq!(values, BTreeMap::from(series.map(|name| (name.to_owned(), expected))));
+    };
+    sample(&sampler, &recorder).await;
+    expect_findings(1.0);
+
+    // A snapshot resets the recorder's gauges, so each step sets them first.
+    sample(&sampler, &recorder).await;
+    db.run("ALTER TABLE outbox_consumer_parked RENAME COLUMN since TO hidden").await;
+    let mut failing = std::pin::pin!(sampler.sample());
+    std::future::poll_fn(|cx| ::metrics::with_local_recorder(&recorder, || failing.as_mut().poll(cx)))
+        .await
+        .unwrap_err();
+    expect_findings(1.0);
+
+    db.run("ALTER TABLE outbox_consumer_parked RENAME COLUMN hidden TO since").await;
+    sample(&sampler, &recorder).await;
+    db.run("DELETE FROM outbox_pending").await;
+    db.run("DELETE FROM outbox_consumer_parked").await;
+    sample(&sampler, &recorder).await;
+    expect_findings(0.0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn sample_costs_no_more_on_a_large_log(db: TestDb) {
+    run_and_stop(billing(&db), &[]).await;
+    let recorder = DebuggingRecorder::new();
+    let (recording, statements) = db.connect_recording().await;
+    let mut session = db.share();
+    session.conn = db.connect_with(1).await;
+    let (counted, measured) = (Sampler::new(recording), Sampler::new(session.conn.clone()));
+    // A first sample also finds the label.
+    sample(&counted, &recorder).await;
+    sample(&measured, &recorder).await;
+    let mut results = Vec::new();
+    for (first_id, aggregates) in [(1, 10), (100, 1_000)] {
+        fill(&session, FillSpec::new(first_id, aggregates, 10)).await;
+        session.run("DELETE FROM outbox_pending").await;
+        let work = cost(&session, "outbox_events", Box::pin(sample(&measured, &recorder))).await;
+        statements.try_iter().for_each(drop);
+        sample(&counted, &recorder).await;
+        results.push((statements.try_iter().count(), work));
+    }
+    let ((few, small), (many, large)) = (results[0], results[1]);
+    assert!(few > 0 && many == few, "{results:?}");
+    assert!(large <= small + small / 10 + 20, "{results:?}");
 }
 
 /// Returns the values of a gauge, keyed by the `database` label.
