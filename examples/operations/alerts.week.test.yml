@@ -24,18 +24,13 @@ tests:
           { labels: '{alertname="OutboxTableGrows",table="outbox_consumer_processed"}', value: 1 },
           { labels: '{alertname="OutboxTableGrows",table="outbox_consumer_positions"}', value: 1 }] }
 
-  - name: a loss fires at once, and an unknown or stale verification after a day
+  - name: an unknown verification fires after a day
     interval: 1h
     input_series:
       - { series: 'outbox_pending_events{job="depot"}', values: 0+0x30 }
-      - { series: 'outbox_verify_result{job="depot",consumer="lost"}', values: 2+0x30 }
-      - { series: 'outbox_verify_result{job="depot",consumer="unknown"}', values: 1+0x30 }
-      - { series: 'outbox_verify_result{job="depot",consumer="busy"}', values: 1+0x10 0 1+0x18 }
-      - { series: 'outbox_verify_age_seconds{job="depot",consumer="stale"}', values: 0+3600x30 }
+      - { series: 'outbox_finding{job="depot",finding="OutboxVerifyUnknown",name="unknown",severity="warning",delay="1d"}', values: 1+0x30 }
+      - { series: 'outbox_finding{job="depot",finding="OutboxVerifyUnknown",name="busy",severity="warning",delay="1d"}', values: 1+0x10 0 1+0x18 }
     promql_expr_test:
-      - { expr: 'max by (alertname, consumer) (ALERTS{alertstate="firing"})', eval_time: 23h,
-          exp_samples: [{ labels: '{alertname="OutboxVerifyLost",consumer="lost"}', value: 1 }] }
-      - { expr: 'max by (alertname, consumer) (ALERTS{alertstate="firing"})', eval_time: 27h, exp_samples: [
-          { labels: '{alertname="OutboxVerifyLost",consumer="lost"}', value: 1 },
-          { labels: '{alertname="OutboxVerifyUnknown",consumer="unknown"}', value: 1 },
-          { labels: '{alertname="OutboxVerifyStale",consumer="stale"}', value: 1 }] }
+      - { expr: &names 'max by (alertname, name) (ALERTS{alertstate="firing"})', eval_time: 23h, exp_samples: [] }
+      - { expr: *names, eval_time: 27h, exp_samples: [
+          { labels: '{alertname="OutboxWarning",name="unknown"}', value: 1 }] }

@@ -85,8 +85,8 @@ fn value(scrape: &Scrape, series: &str) -> f64 {
     found.map_or(0.0, |(_, value)| value.parse().unwrap())
 }
 
-/// Asserts that exactly the `expected` alerts are firing at the end. Scrapes are one minute apart, and `None` is a
-/// failed scrape.
+/// Asserts that exactly the `expected` alerts or findings are firing at the end. Scrapes are one minute apart, and
+/// `None` is a failed scrape.
 fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
     let all: BTreeSet<&String> = scrapes.iter().flatten().flat_map(BTreeMap::keys).collect();
     let series = all.into_iter().map(|name| {
@@ -100,6 +100,8 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
         json!({ "series": named, "values": values.collect::<Vec<_>>().join(" ") })
     });
     let firing = expected.iter().map(|alert| json!({ "labels": format!("{{alertname=\"{alert}\"}}"), "value": 1 }));
+    let query =
+        r#"max by (alertname) (label_replace(ALERTS{alertstate="firing"}, "alertname", "$1", "finding", "(.+)"))"#;
     let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("alerts.yml");
     let test = json!({
         "rule_files": [rules],
@@ -108,7 +110,7 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
             "interval": "1m",
             "input_series": series.collect::<Vec<_>>(),
             "promql_expr_test": [{
-                "expr": r#"max by (alertname) (ALERTS{alertstate="firing"})"#,
+                "expr": query,
                 "eval_time": format!("{}m", scrapes.len() - 1),
                 "exp_samples": firing.collect::<Vec<_>>(),
             }],

@@ -30,6 +30,20 @@ fn alerts() -> Vec<Value> {
     groups.iter().flat_map(|group| group["rules"].as_array().unwrap()).cloned().collect()
 }
 
+/// Returns the severity, name and delay of each finding that the sampler exports.
+fn findings() -> Vec<[String; 3]> {
+    let source = read("outbox-runtime/src/admin/doctor/alert.rs");
+    let definition = Regex::new(r#"Alert =\s+(\w+)\("(\w+)", "(\w+)"\);"#).unwrap();
+    let found: Vec<_> =
+        definition.captures_iter(&source).map(|found| found.extract::<3>().1.map(str::to_owned)).collect();
+    assert_eq!(found.len(), source.matches(": Alert =").count());
+    found
+}
+
+fn is_about_findings(alert: &Value) -> bool {
+    alert["expr"].as_str().unwrap().contains(metrics::FINDING)
+}
+
 /// Returns the expression and legend template of each dashboard query.
 fn queries() -> Vec<(String, String)> {
     let dashboard: Value = serde_json::from_str(&read("examples/operations/dashboard.json")).unwrap();
@@ -93,7 +107,7 @@ fn alerts_keep_only_labels_that_outlast_a_pod() {
 /// An alert with a misspelt label value would never fire.
 #[test]
 fn alerts_use_known_label_values() {
-    let files = ["admin/sampler.rs", "store/stats/overview.rs", "store/inbox/parked.rs"];
+    let files = ["admin/doctor/alert.rs", "store/stats/overview.rs"];
     let source = files.map(|file| read(&format!("outbox-runtime/src/{file}"))).concat();
     let quoted = Regex::new(r#"[=~]"([^"]+)""#).unwrap();
     for alert in alerts() {
@@ -122,25 +136,41 @@ fn every_alert_fires_in_a_rule_test() {
     assert_eq!(fired, defined);
 }
 
+/// A finding whose severity and delay have no rule would never raise an alert.
 #[test]
-fn alerts_match_runbook_sections() {
+fn each_severity_and_delay_of_a_finding_has_one_rule() {
+    let mut covered = BTreeSet::new();
+    for alert in alerts().into_iter().filter(is_about_findings) {
+        let (severity, delay) = (alert["labels"]["severity"].as_str().unwrap(), alert["for"].as_str().unwrap());
+        let selector = format!(r#"(outbox_finding{{severity="{severity}",delay="{delay}"}}) > 0"#);
+        assert!(alert["expr"].as_str().unwrap().ends_with(&selector), "{alert}");
+        assert!(covered.insert((severity.to_owned(), delay.to_owned())), "{alert}");
+    }
+    let used: BTreeSet<_> = findings().into_iter().map(|[severity, _, delay]| (severity, delay)).collect();
+    assert_eq!(covered, used);
+}
+
+#[test]
+fn each_finding_and_other_alert_has_one_runbook() {
+    assert!(read("book/src/SUMMARY.md").contains("(runbooks.md)"), "the runbooks are not in the summary");
+    let mut names: Vec<_> = findings().into_iter().map(|[_, name, _]| name).collect();
+    for alert in alerts() {
+        let anchor = if is_about_findings(&alert) {
+            "{{ $labels.finding | toLower }}".to_owned()
+        } else {
+            let name = alert["alert"].as_str().unwrap();
+            names.push(name.to_owned());
+            name.to_lowercase()
+        };
+        let url = alert["annotations"]["runbook_url"].as_str().unwrap();
+        assert!(url.ends_with(&format!("/runbooks.html#{anchor}")), "{alert}");
+    }
     let heading = Regex::new(r"(?m)^## (Outbox\w+)$").unwrap();
     let page = read("book/src/runbooks.md");
-    let sections: BTreeSet<_> =
-        heading.captures_iter(&page).map(|found| format!("runbooks.html#{}", found[1].to_lowercase())).collect();
-    assert!(read("book/src/SUMMARY.md").contains("(runbooks.md)"), "the runbooks are not in the summary");
-    let referenced: BTreeSet<_> = alerts()
-        .iter()
-        .map(|alert| {
-            let url = alert["annotations"]["runbook_url"].as_str().unwrap();
-            assert!(
-                url.to_lowercase().ends_with(&format!("#{}", alert["alert"].as_str().unwrap().to_lowercase())),
-                "{alert}"
-            );
-            url.rsplit_once('/').unwrap().1.to_owned()
-        })
-        .collect();
-    assert_eq!(referenced, sections);
+    let sections: Vec<_> = heading.captures_iter(&page).map(|found| found[1].to_owned()).collect();
+    let unique: BTreeSet<_> = sections.iter().collect();
+    assert_eq!(unique, names.iter().collect::<BTreeSet<_>>());
+    assert_eq!((sections.len(), names.len()), (unique.len(), unique.len()), "a name is repeated");
 }
 
 #[test]
