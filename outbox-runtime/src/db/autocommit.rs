@@ -23,7 +23,6 @@ use super::{
     dedicated::PoolSelector,
     error::{StoreError, TxError},
     failover::reconnect_if_read_only,
-    pooler::is_behind_pooler,
     quota::WaiterPermit,
     row::{Decode as _, FromRow},
     schemas::Schemas,
@@ -230,9 +229,9 @@ impl Operation<'_> {
     }
 }
 
-/// Qualifies the tables of a statement that runs directly on `db`.
-fn qualify(db: &DatabaseConnection, mut statement: Statement) -> Statement {
-    if let Some(schemas) = Schemas::of(db) {
+/// Qualifies the tables of a statement that runs directly on a pool.
+fn qualify(selector: &PoolSelector<'_>, mut statement: Statement) -> Statement {
+    if let Some(schemas) = Schemas::of(selector) {
         schemas.qualify(&mut statement);
     }
     statement
@@ -249,23 +248,24 @@ fn run_with_retry<'a>(
     mut operation: Operation<'a>,
 ) -> BoxFuture<'a, Result<(), StoreError>> {
     Box::pin(async move {
-        let (db, mut needs_transaction) = match plan {
-            Plan::Cached(db) => (db, is_behind_pooler(db)),
-            Plan::Custom(db) => (db, db.get_database_backend() == DbBackend::Postgres),
-        };
+        let (Plan::Cached(db) | Plan::Custom(db)) = plan;
         let selector = PoolSelector::new(db);
+        let mut needs_transaction = match plan {
+            Plan::Cached(_) => selector.requested().is_behind_pooler(),
+            Plan::Custom(_) => db.get_database_backend() == DbBackend::Postgres,
+        };
         let mut attempt = 1;
         loop {
-            let statement = qualify(db, statement());
+            let statement = qualify(&selector, statement());
             let mut pool = None;
             let result = if needs_transaction {
                 run_in_transaction(db, statement, &mut operation).await
             } else {
                 let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
                 let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
-                let db = *pool.insert(selector.select().await?);
-                let streaming = (!deadline::applies_to(db)).then_some(db);
-                own_query(operation.run(ConnectionRef::pool(db), streaming, statement)).await
+                let selected = *pool.insert(selector.select().await?);
+                let streaming = (!deadline::applies_to(selected)).then_some(selected.db);
+                own_query(operation.run(ConnectionRef::pool(selected.db), streaming, statement)).await
             };
             let error = result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS);
             if let (Some(pool), Some(error)) = (pool, error)

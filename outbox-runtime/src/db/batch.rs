@@ -5,9 +5,8 @@
 //! reports the error, and keeps one bad request from affecting the others.
 
 use std::{
-    any::Any,
     iter,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::{deadline::with_deadlines, error::StoreError, pool::PoolInfo};
+use super::{context::PoolContext, deadline::with_deadlines, error::StoreError};
 use crate::telemetry::{chain, quiet};
 
 /// How long a batch accepts requests.
@@ -39,14 +38,16 @@ pub(crate) trait Request: Sized + Send + Sync + 'static {
 
 type Item<R> = (R, oneshot::Sender<Option<<R as Request>::Reply>>);
 
-struct OpenBatch {
-    pool: PoolInfo,
-    closes_at: Instant,
-    /// An `mpsc::Sender<Item<R>>`.
-    sender: Box<dyn Any + Send>,
+/// The part of a pool's context for one type of request. The task of a batch owns it until the batch closes.
+struct RequestBatcher<R: Request> {
+    latest: Mutex<Option<OpenBatch<R>>>,
+    _pool: DatabaseConnection,
 }
 
-static OPEN: Mutex<Vec<OpenBatch>> = Mutex::new(Vec::new());
+struct OpenBatch<R: Request> {
+    closes_at: Instant,
+    sender: mpsc::Sender<Item<R>>,
+}
 
 /// Returns the reply to `request`, or `None` if the caller must run its own statement.
 pub(crate) async fn submit<R: Request>(db: &DatabaseConnection, request: R) -> Option<R::Reply> {
@@ -57,26 +58,30 @@ pub(crate) async fn submit<R: Request>(db: &DatabaseConnection, request: R) -> O
 
 /// Returns the open batch of this type and pool, or starts one.
 fn open<R: Request>(db: &DatabaseConnection) -> mpsc::Sender<Item<R>> {
-    let (pool, now) = (PoolInfo::of(db), Instant::now());
-    let mut batches = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
-    batches.retain(|batch| now < batch.closes_at);
-    let existing = batches
-        .iter()
-        .filter(|batch| batch.pool == pool)
-        .find_map(|batch| batch.sender.downcast_ref::<mpsc::Sender<Item<R>>>());
-    if let Some(sender) = existing {
-        return sender.clone();
+    let batcher =
+        PoolContext::of(db).get_or_create(|| RequestBatcher::<R> { latest: Mutex::new(None), _pool: db.clone() });
+    let mut latest = batcher.latest.lock().unwrap_or_else(PoisonError::into_inner);
+    let now = Instant::now();
+    if let Some(batch) = latest.as_ref().filter(|batch| now < batch.closes_at) {
+        return batch.sender.clone();
     }
     let (sender, items) = mpsc::channel::<Item<R>>(MAX_REQUESTS);
     let closes_at = now + WINDOW;
-    batches.push(OpenBatch { pool, closes_at, sender: Box::new(sender.clone()) });
-    crate::task::spawn(with_deadlines(quiet(answer::<R>(db.clone(), items, closes_at))));
+    *latest = Some(OpenBatch { closes_at, sender: sender.clone() });
+    drop(latest);
+    crate::task::spawn(with_deadlines(quiet(answer::<R>(db.clone(), batcher, items, closes_at))));
     sender
 }
 
-async fn answer<R: Request>(db: DatabaseConnection, mut items: mpsc::Receiver<Item<R>>, closes_at: Instant) {
+async fn answer<R: Request>(
+    db: DatabaseConnection,
+    batcher: Arc<RequestBatcher<R>>,
+    mut items: mpsc::Receiver<Item<R>>,
+    closes_at: Instant,
+) {
     sleep_until(closes_at).await;
     items.close();
+    drop(batcher);
     let (mut requests, mut callers) = (Vec::new(), Vec::new());
     while let Some((request, caller)) = items.recv().await {
         if !caller.is_closed() {

@@ -17,8 +17,8 @@ use tokio::{
 };
 
 use super::{
-    dedicated::{application_pool, must_finish_statements},
-    pool::close_idle_connections,
+    context::PoolRef,
+    pool::{close_idle_connections, is_server_pool},
     transaction::spawn_on_drop::SpawnOnDrop,
 };
 
@@ -61,10 +61,14 @@ pub(crate) fn without_deadlines<F: Future>(future: F) -> impl Future<Output = F:
     CURRENT.scope(None, future)
 }
 
-/// Returns whether operations on `db` must use [`run`]. A dedicated pool needs it only inside [`with_deadlines`].
-pub(super) fn applies_to(db: &DatabaseConnection) -> bool {
-    must_finish_statements(db)
-        || (CURRENT.try_with(Option::is_some).unwrap_or(false) && must_finish_statements(&application_pool(db)))
+/// Returns whether operations on `pool` must use [`run`], which finishes a cancelled one in a background task.
+///
+/// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
+/// issue 563). On PostgreSQL, a cancelled statement that fails makes the pool discard its connection without notifying
+/// the server, and over rustls that waits forever for a read. A dedicated pool closes such connections itself, so it
+/// needs `run` only inside [`with_deadlines`].
+pub(super) fn applies_to(pool: PoolRef<'_>) -> bool {
+    is_server_pool(pool.db) && (!pool.is_dedicated || CURRENT.try_with(Option::is_some).unwrap_or(false))
 }
 
 /// Returns the error for a missed deadline. It counts as an outage, and leaves the result of a commit unknown.

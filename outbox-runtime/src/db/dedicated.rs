@@ -9,10 +9,8 @@
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite shares its pool"))]
 
 use std::{
-    collections::BTreeMap,
-    ptr,
     sync::{
-        Arc, PoisonError, RwLock, RwLockReadGuard,
+        Arc, Mutex, PoisonError, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -34,7 +32,8 @@ use tokio::{
 
 use super::{
     classify::is_at_mysql_limit,
-    pool::{PoolInfo, Usage, address},
+    context::{PoolContext, PoolRef},
+    pool::{PoolInfo, Usage},
 };
 use crate::{backoff::Backoff, telemetry::quiet};
 
@@ -77,78 +76,58 @@ type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<()
 pub(super) type Probe<DB> =
     fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<Vec<<DB as Database>::Row>, sqlx::Error>>;
 
-/// The dedicated pools, by address.
-static DEDICATED: RwLock<BTreeMap<usize, Arc<Dedicated>>> = RwLock::new(BTreeMap::new());
-
-fn registry() -> RwLockReadGuard<'static, BTreeMap<usize, Arc<Dedicated>>> {
-    DEDICATED.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Returns the application's pool if `pool` is a dedicated one.
-pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnection> {
-    registry().get(&address(pool)).map(|dedicated| dedicated.application.clone())
-}
-
-/// Returns the pool that `db` was derived from, or else `db`.
-pub(super) fn application_pool(db: &DatabaseConnection) -> DatabaseConnection {
-    registry().get(&PoolInfo::of(db).address).map_or(db, |dedicated| &dedicated.application).clone()
-}
-
-/// Returns whether a cancelled statement on `db` must be finished in a background task.
-///
-/// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
-/// issue 563). On PostgreSQL, a cancelled statement that fails makes the pool discard its connection without notifying
-/// the server, and over rustls that waits forever for a read. A dedicated pool closes such connections itself, so that
-/// an unresponsive one cannot keep its slot.
-pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
-    match &db.inner {
-        #[cfg(feature = "postgres")]
-        DatabaseConnectionType::SqlxPostgresPoolConnection(_) => parent_of(db.get_postgres_connection_pool()).is_none(),
-        #[cfg(feature = "mysql")]
-        DatabaseConnectionType::SqlxMySqlPoolConnection(_) => parent_of(db.get_mysql_connection_pool()).is_none(),
-        _ => false,
-    }
-}
-
 /// Selects the pool for one statement or transaction. Changes nothing unless `db` is a dedicated pool.
 pub(super) struct PoolSelector<'a> {
     db: &'a DatabaseConnection,
+    context: Arc<PoolContext>,
     dedicated: Option<Arc<Dedicated>>,
     started_at: Instant,
 }
 
 impl<'a> PoolSelector<'a> {
     pub(super) fn new(db: &'a DatabaseConnection) -> Self {
-        let dedicated = registry().get(&PoolInfo::of(db).address).cloned();
-        Self { db, dedicated, started_at: Instant::now() }
+        let context = PoolContext::of(db);
+        let dedicated = context.get::<Dedicated>();
+        Self { db, context, dedicated, started_at: Instant::now() }
+    }
+
+    /// Returns the pool that the caller has asked for.
+    pub(super) fn requested(&self) -> PoolRef<'_> {
+        PoolRef { db: self.db, context: &self.context, is_dedicated: self.dedicated.is_some() }
+    }
+
+    /// Returns the pool that the requested one was derived from, or else the requested one.
+    pub(super) fn application(&self) -> PoolRef<'_> {
+        self.dedicated.as_deref().map_or_else(|| self.requested(), Dedicated::application)
     }
 
     /// Returns the dedicated pool or the application's, which the caller must use immediately.
     ///
     /// Waits while both are busy, and fails after the `acquire_timeout` of the application's pool.
-    pub(super) async fn select(&self) -> Result<&DatabaseConnection, DbErr> {
-        let Some(first) = &self.dedicated else { return Ok(self.db) };
+    pub(super) async fn select(&self) -> Result<PoolRef<'_>, DbErr> {
+        let Some(first) = &self.dedicated else { return Ok(self.requested()) };
         loop {
             let total = self.started_at.elapsed();
-            let (dedicated, db, waited) = match &first.overflow {
+            let (dedicated, pool, waited) = match &first.overflow {
                 Some(next) if total >= OVERFLOW_DELAY && first.is_occupied() => {
-                    (next, &next.pool, total.saturating_sub(OVERFLOW_DELAY))
+                    let pool = PoolRef { db: &next.pool, context: &next.context, is_dedicated: true };
+                    (next, pool, total.saturating_sub(OVERFLOW_DELAY))
                 }
-                _ => (first, self.db, total),
+                _ => (first, self.requested(), total),
             };
             let snapshot = dedicated.snapshot();
             if snapshot.own.is_closed {
-                return Ok(db);
+                return Ok(pool);
             }
             if snapshot.own.idle == 0 {
-                if total > PoolInfo::of(&dedicated.application).acquire_timeout {
+                if total > PoolInfo::of(&dedicated.parent.db).acquire_timeout {
                     return Err(DbErr::ConnectionAcquire(ConnAcquireErr::Timeout));
                 }
                 dedicated.wanted.notify_one();
             }
             match snapshot.choose(waited) {
-                Some(Choice::Dedicated) => return Ok(db),
-                Some(Choice::Application) => return Ok(&first.application),
+                Some(Choice::Dedicated) => return Ok(pool),
+                Some(Choice::Application) => return Ok(first.application()),
                 // sqlx does not report when a connection becomes idle.
                 None => sleep((total / 8).clamp(Duration::from_millis(1), GRACE_PERIOD)).await,
             }
@@ -160,8 +139,8 @@ impl<'a> PoolSelector<'a> {
     ///
     /// sqlx retries at a connection limit only on PostgreSQL. On MySQL, this call waits before the retry instead, until
     /// the `acquire_timeout` of the application's pool.
-    pub(super) async fn must_repeat(&self, pool: &DatabaseConnection, error: &DbErr) -> bool {
-        if self.dedicated.as_ref().is_some_and(|dedicated| !ptr::eq(pool, &raw const dedicated.application)) {
+    pub(super) async fn must_repeat(&self, pool: PoolRef<'_>, error: &DbErr) -> bool {
+        if pool.is_dedicated {
             return matches!(
                 error,
                 DbErr::ConnectionAcquire(ConnAcquireErr::Timeout) | DbErr::Conn(RuntimeErr::SqlxError(_))
@@ -169,7 +148,7 @@ impl<'a> PoolSelector<'a> {
         }
         let waited = self.started_at.elapsed();
         let is_refused = matches!(error, DbErr::Conn(_)) && is_at_mysql_limit(error);
-        if !is_refused || waited >= PoolInfo::of(pool).acquire_timeout {
+        if !is_refused || waited >= PoolInfo::of(pool.db).acquire_timeout {
             return false;
         }
         sleep((waited / 4).clamp(Duration::from_millis(5), Duration::from_millis(500))).await;
@@ -214,11 +193,37 @@ impl Snapshot {
     }
 }
 
-/// The state that the statements of a dedicated pool share with the task that opens its connections.
-struct Dedicated {
-    /// Keeps the pool allocated, so that no other pool can have its address.
+/// The part of the application pool's context that lists its dedicated pools, which own it.
+#[derive(Debug)]
+struct ParentPool {
+    db: DatabaseConnection,
+    context: Arc<PoolContext>,
+    children: Mutex<Vec<Weak<Dedicated>>>,
+}
+
+impl ParentPool {
+    fn of(db: DatabaseConnection) -> Arc<Self> {
+        let context = PoolContext::of(&db);
+        context.get_or_create(|| Self { db, context: Arc::clone(&context), children: Mutex::default() })
+    }
+
+    /// Returns the size of the application's pool when it is full, plus the connections of all its dedicated pools.
+    fn reserved(&self) -> usize {
+        let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = children.iter().filter_map(Weak::upgrade).map(|child| Usage::of(&child.pool).size);
+        PoolInfo::of(&self.db).size + open.sum::<usize>()
+    }
+}
+
+/// The part of a dedicated pool's context that its statements share with the task that opens its connections.
+///
+/// Only that task and running statements may own it. If the task's runtime stops, the pool thus becomes an ordinary one,
+/// in which sqlx opens the connections.
+#[derive(Debug)]
+pub(super) struct Dedicated {
     pool: DatabaseConnection,
-    application: DatabaseConnection,
+    context: Arc<PoolContext>,
+    parent: Arc<ParentPool>,
     /// The pool for the statements that have waited for [`OVERFLOW_DELAY`].
     overflow: Option<Arc<Dedicated>>,
     /// Signals that a statement has found no idle connection.
@@ -229,12 +234,50 @@ struct Dedicated {
 }
 
 impl Dedicated {
+    /// Marks a new pool as dedicated until the result is dropped.
+    fn register(pool: DatabaseConnection, parent: &Arc<ParentPool>, overflow: Option<Arc<Self>>) -> Arc<Self> {
+        let context = PoolContext::of(&pool);
+        let dedicated = context.get_or_create(|| Self {
+            pool,
+            context: Arc::clone(&context),
+            parent: Arc::clone(parent),
+            overflow,
+            wanted: Notify::new(),
+            is_opening: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
+        });
+        let mut children = parent.children.lock().unwrap_or_else(PoisonError::into_inner);
+        children.retain(|child| child.strong_count() > 0);
+        children.push(Arc::downgrade(&dedicated));
+        dedicated
+    }
+
+    /// Returns `None` unless `db` is a dedicated pool.
+    pub(super) fn of(db: &DatabaseConnection) -> Option<Arc<Self>> {
+        PoolContext::of(db).get()
+    }
+
+    /// Returns the pool that this one was derived from.
+    pub(super) fn application(&self) -> PoolRef<'_> {
+        PoolRef { db: &self.parent.db, context: &self.parent.context, is_dedicated: false }
+    }
+
+    /// Starts opening a connection before the first statement.
+    pub(super) fn open_early(&self) {
+        self.wanted.notify_one();
+    }
+
+    /// Returns whether the pool has finished opening a connection.
+    pub(super) fn has_connection(&self) -> bool {
+        self.snapshot().own.size > 0
+    }
+
     fn snapshot(&self) -> Snapshot {
         let opening = usize::from(self.is_opening.load(Ordering::Acquire));
         let own = Usage::of(&self.pool);
         Snapshot {
             own: Usage { size: own.size.saturating_sub(opening), ..own },
-            application: Usage::of(&self.application),
+            application: Usage::of(&self.parent.db),
             is_refused: self.is_refused.load(Ordering::Acquire),
         }
     }
@@ -258,7 +301,7 @@ impl Dedicated {
             if own.idle > 0 || own.size == own.max {
                 continue;
             }
-            let result = if limit.is_some_and(|limit| self.reserved() >= limit) {
+            let result = if limit.is_some_and(|limit| self.parent.reserved() >= limit) {
                 Err("the role's connection limit leaves no room in addition to the pool".to_owned())
             } else {
                 self.is_opening.store(true, Ordering::Release);
@@ -283,14 +326,6 @@ impl Dedicated {
             sleep(delays.next()).await;
         }
     }
-
-    /// Returns the size of the application's pool when it is full, plus the connections of all its dedicated pools.
-    fn reserved(&self) -> usize {
-        let application = PoolInfo::of(&self.application);
-        let pools = registry();
-        let related = pools.values().filter(|other| PoolInfo::of(&other.application) == application);
-        application.size + related.map(|other| Usage::of(&other.pool).size).sum::<usize>()
-    }
 }
 
 /// The role's connection limit, which is read on first use.
@@ -308,7 +343,7 @@ where
     async fn get(&self) -> Option<usize> {
         let read = || {
             let (acquire, query) = (self.application.acquire(), self.query);
-            // The query must not be cancelled with its caller. See `must_finish_statements`.
+            // The query must not be cancelled with its caller. See `deadline::applies_to`.
             let task = crate::task::spawn(quiet(async move {
                 let mut connection = timeout(ACQUIRE_TIMEOUT, acquire).await.ok()?.ok()?;
                 let Ok(rows) = timeout(PING_TIMEOUT, query(&mut connection)).await else {
@@ -322,43 +357,6 @@ where
         };
         *self.value.get_or_try_init(read).await.ok()?
     }
-}
-
-/// Lists a pool in [`DEDICATED`].
-struct Registration(Arc<Dedicated>);
-
-impl Registration {
-    fn new(pool: DatabaseConnection, application: DatabaseConnection, overflow: Option<&Self>) -> Self {
-        let address = PoolInfo::of(&pool).address;
-        let dedicated = Arc::new(Dedicated {
-            pool,
-            application,
-            overflow: overflow.map(|other| Arc::clone(&other.0)),
-            wanted: Notify::new(),
-            is_opening: AtomicBool::new(false),
-            is_refused: AtomicBool::new(false),
-        });
-        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).insert(address, Arc::clone(&dedicated));
-        Self(dedicated)
-    }
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).remove(&PoolInfo::of(&self.0.pool).address);
-    }
-}
-
-/// Starts opening a connection of a dedicated pool before its first statement.
-pub(super) fn open_early(db: &DatabaseConnection) {
-    if let Some(dedicated) = registry().get(&PoolInfo::of(db).address) {
-        dedicated.wanted.notify_one();
-    }
-}
-
-/// Returns whether `db` is a dedicated pool that has finished opening a connection.
-pub(super) fn has_connection(db: &DatabaseConnection) -> bool {
-    registry().get(&PoolInfo::of(db).address).is_some_and(|dedicated| dedicated.snapshot().own.size > 0)
 }
 
 pub(crate) struct RelayPool {
@@ -439,7 +437,7 @@ impl RelayPool {
             .after_release(move |connection, _| {
                 Box::pin(async move {
                     let reply = timeout(PING_TIMEOUT, quiet(ping(connection))).await;
-                    // Unlike an error, `false` closes the connection gracefully. See `must_finish_statements`.
+                    // Unlike an error, `false` closes the connection gracefully. See `deadline::applies_to`.
                     reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
                 })
             })
@@ -458,13 +456,14 @@ impl RelayPool {
         let (users, in_use) = watch::channel(());
         let [db, single] = pools.clone().map(wrap);
         let parent = parent.clone();
-        let for_usual = Registration::new(db.clone(), wrap(parent.clone()), None);
-        let for_single = Registration::new(single.clone(), wrap(parent.clone()), Some(&for_usual));
+        let application = ParentPool::of(wrap(parent.clone()));
+        let for_usual = Dedicated::register(db.clone(), &application, None);
+        let for_single = Dedicated::register(single.clone(), &application, Some(Arc::clone(&for_usual)));
         let registrations = [for_usual, for_single];
         let limit = RoleLimit { application: parent.clone(), query: read_limit, value: OnceCell::new() };
         let closed = crate::task::spawn(async move {
             let ([usual, single], [for_usual, for_single]) = (&pools, &registrations);
-            let open = join(for_usual.0.open_on_demand(usual, &limit), for_single.0.open_on_demand(single, &limit));
+            let open = join(for_usual.open_on_demand(usual, &limit), for_single.open_on_demand(single, &limit));
             let follow_options = async {
                 loop {
                     sleep(OPTIONS_REFRESH_INTERVAL).await;

@@ -4,10 +4,7 @@
 //! their maximum lifetime, although new connections reach the new primary.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite has no failover"))]
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use sea_orm::{
     DatabaseConnection, DbErr,
@@ -17,9 +14,9 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     classify::is_read_only,
-    dedicated::{Probe, parent_of},
+    context::PoolContext,
+    dedicated::{Dedicated, Probe},
     dialect::Dialect,
-    pool::address,
 };
 
 /// Returns a row if the server is read-only. Ignores session settings, which the application has chosen.
@@ -57,28 +54,34 @@ pub(super) fn is_read_only_sql(dialect: Dialect) -> &'static str {
 pub(super) fn reconnect(db: &DatabaseConnection, max_sweeps: u32) {
     #[cfg(feature = "postgres")]
     if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
-        start_sweep(db.get_postgres_connection_pool(), max_sweeps, |connection| {
+        start_sweep(db, db.get_postgres_connection_pool(), max_sweeps, |connection| {
             connection.fetch_all(POSTGRES_READ_ONLY)
         });
     }
     #[cfg(feature = "mysql")]
     if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_)) {
-        start_sweep(db.get_mysql_connection_pool(), max_sweeps, |connection| connection.fetch_all(MYSQL_READ_ONLY));
+        start_sweep(db, db.get_mysql_connection_pool(), max_sweeps, |connection| connection.fetch_all(MYSQL_READ_ONLY));
     }
 }
 
-fn start_sweep<DB: Database>(pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>) {
-    if let Some(parent) = parent_of(pool) {
-        reconnect(&parent, MAX_PARENT_SWEEPS);
+/// The part of a pool's context that exists while the pool is being swept.
+struct RunningSweep {
+    _pool: DatabaseConnection,
+}
+
+fn start_sweep<DB: Database>(db: &DatabaseConnection, pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>) {
+    let context = PoolContext::of(db);
+    if let Some(dedicated) = context.get::<Dedicated>() {
+        reconnect(dedicated.application().db, MAX_PARENT_SWEEPS);
         // A sweep would open a connection, for which the role may have no room.
         if pool.size() == 0 {
             return;
         }
     }
-    let Some(guard) = SweepGuard::acquire(address(pool)) else { return };
+    let Ok(running) = context.try_insert(RunningSweep { _pool: db.clone() }) else { return };
     let pool = pool.clone();
     crate::task::spawn(async move {
-        let _guard = guard;
+        let _running = running;
         for round in 1..=max_sweeps {
             sleep(SWEEP_DELAY * round).await;
             let closed = sweep(&pool, probe).await;
@@ -102,26 +105,4 @@ async fn sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) -> u32 {
         }
     }
     closed
-}
-
-/// The addresses of the pools that are being swept.
-static SWEEPING: Mutex<Vec<usize>> = Mutex::new(Vec::new());
-
-struct SweepGuard(usize);
-
-impl SweepGuard {
-    fn acquire(pool: usize) -> Option<Self> {
-        let mut pools = SWEEPING.lock().unwrap_or_else(PoisonError::into_inner);
-        if pools.contains(&pool) {
-            return None;
-        }
-        pools.push(pool);
-        Some(Self(pool))
-    }
-}
-
-impl Drop for SweepGuard {
-    fn drop(&mut self) {
-        SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).retain(|pool| *pool != self.0);
-    }
 }

@@ -1,10 +1,15 @@
 //! Inspects sqlx's pools, whichever database they belong to.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code, reason = "SQLite shares its pool"))]
 
-use std::{ptr, time::Duration};
+use std::{
+    any::Any,
+    ptr,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use sea_orm::{
-    DatabaseConnection, DatabaseConnectionType,
+    DatabaseConnection, DatabaseConnectionType, DbBackend,
     sqlx::{Database, Pool},
 };
 
@@ -28,9 +33,24 @@ fn close_idle<DB: Database>(pool: &Pool<DB>) {
     }
 }
 
-/// Identifies a pool by the address of its options, which are part of the allocation that its clones share.
-pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
-    ptr::from_ref(pool.options()).addr()
+/// Returns a handle that expires when the pool is dropped or gets other connect options.
+#[allow(clippy::match_wildcard_for_single_variants, reason = "the variants depend on SeaORM's features")]
+pub(super) fn connect_options(db: &DatabaseConnection) -> Weak<dyn Any + Send + Sync> {
+    let options: Arc<dyn Any + Send + Sync> = match &db.inner {
+        #[cfg(feature = "postgres")]
+        DatabaseConnectionType::SqlxPostgresPoolConnection(_) => db.get_postgres_connection_pool().connect_options(),
+        #[cfg(feature = "mysql")]
+        DatabaseConnectionType::SqlxMySqlPoolConnection(_) => db.get_mysql_connection_pool().connect_options(),
+        #[cfg(feature = "sqlite")]
+        DatabaseConnectionType::SqlxSqlitePoolConnection(_) => db.get_sqlite_connection_pool().connect_options(),
+        _ => Arc::new(()),
+    };
+    Arc::downgrade(&options)
+}
+
+/// Returns whether `db` is a pool of connections to PostgreSQL or MySQL, which a mock is not.
+pub(super) fn is_server_pool(db: &DatabaseConnection) -> bool {
+    PoolInfo::of(db).address != 0 && db.get_database_backend() != DbBackend::Sqlite
 }
 
 /// Returns whether two handles are clones of one pool.
@@ -41,6 +61,7 @@ pub(crate) fn is_same_pool(left: &DatabaseConnection, right: &DatabaseConnection
 /// The identity and limits of a pool.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PoolInfo {
+    /// The address of the pool's options, which are part of the allocation that its clones share. Zero for a mock.
     pub(super) address: usize,
     pub(super) size: usize,
     pub(super) acquire_timeout: Duration,
@@ -62,7 +83,8 @@ impl PoolInfo {
 
     fn new<DB: Database>(pool: &Pool<DB>) -> Self {
         let size = usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX);
-        Self { address: address(pool), size, acquire_timeout: pool.options().get_acquire_timeout() }
+        let address = ptr::from_ref(pool.options()).addr();
+        Self { address, size, acquire_timeout: pool.options().get_acquire_timeout() }
     }
 }
 

@@ -7,7 +7,12 @@
 //! `autocommit` and `ConnectionRef` follow this rule. Do not pass a bare pool to a function that accepts any
 //! `ConnectionTrait`.
 
+#[cfg(feature = "postgres")]
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+
 use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel};
+#[cfg(feature = "postgres")]
+use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
 
 /// Returns the SQL to run unprepared at the start of each transaction behind a pooler.
 ///
@@ -19,41 +24,41 @@ pub(super) fn transaction_preamble(isolation: Option<IsolationLevel>, access: Op
     format!("DEALLOCATE ALL{}{}", isolation.unwrap_or_default(), access.unwrap_or_default())
 }
 
-/// Returns whether `db` is configured for a PostgreSQL pooler, that is, whether its statement cache is disabled.
-#[cfg(feature = "postgres")]
-pub fn is_behind_pooler(db: &DatabaseConnection) -> bool {
-    use std::sync::{Arc, PoisonError, RwLock, Weak};
-
-    use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
-
-    /// The result for each pool, keyed by the address of its options. The `Weak` prevents reuse of that address.
-    static CACHE: RwLock<Vec<(Weak<PgConnectOptions>, bool)>> = RwLock::new(Vec::new());
-
-    if !matches!(db.inner, SqlxPostgresPoolConnection(_)) {
-        return false;
-    }
-    let options = db.get_postgres_connection_pool().connect_options();
-    let cached = CACHE.read().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, is_behind)) = cached.iter().find(|(known, _)| known.as_ptr() == Arc::as_ptr(&options)) {
-        return *is_behind;
-    }
-    drop(cached);
-    let is_behind = has_no_statement_cache(&options);
-    let mut cached = CACHE.write().unwrap_or_else(PoisonError::into_inner);
-    cached.retain(|(known, _)| known.strong_count() > 0);
-    cached.push((Arc::downgrade(&options), is_behind));
-    is_behind
+/// Remembers whether one pool is behind a pooler, which is too slow to determine for every statement.
+#[derive(Debug, Default)]
+pub(super) struct PoolerCache {
+    /// The result for these options. The `Weak` prevents reuse of their address.
+    #[cfg(feature = "postgres")]
+    known: RwLock<(Weak<PgConnectOptions>, bool)>,
 }
 
-/// Returns whether the connection is configured for a PostgreSQL pooler, which requires the `postgres` feature.
-#[cfg(not(feature = "postgres"))]
-pub fn is_behind_pooler(_: &DatabaseConnection) -> bool {
-    false
+impl PoolerCache {
+    #[cfg(feature = "postgres")]
+    pub(super) fn is_behind_pooler(&self, db: &DatabaseConnection) -> bool {
+        if !matches!(db.inner, SqlxPostgresPoolConnection(_)) {
+            return false;
+        }
+        let options = db.get_postgres_connection_pool().connect_options();
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        if std::ptr::eq(known.0.as_ptr(), Arc::as_ptr(&options)) {
+            return known.1;
+        }
+        drop(known);
+        let is_behind = has_no_statement_cache(&options);
+        *self.known.write().unwrap_or_else(PoisonError::into_inner) = (Arc::downgrade(&options), is_behind);
+        is_behind
+    }
+
+    #[cfg(not(feature = "postgres"))]
+    #[allow(clippy::unused_self, reason = "only PostgreSQL has poolers")]
+    pub(super) fn is_behind_pooler(&self, _: &DatabaseConnection) -> bool {
+        false
+    }
 }
 
 /// Inspects the `Debug` output, because sqlx has no getter for the cache capacity.
 #[cfg(feature = "postgres")]
-fn has_no_statement_cache(options: &sea_orm::sqlx::postgres::PgConnectOptions) -> bool {
+fn has_no_statement_cache(options: &PgConnectOptions) -> bool {
     format!("{options:?}").contains("statement_cache_capacity: 0,")
 }
 

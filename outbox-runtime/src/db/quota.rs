@@ -11,7 +11,7 @@
 //! On SQLite, a writer also holds a connection while it waits for the write lock. If waiting writers held them all, the
 //! holder of the lock could not read from the pool. [`WaiterPermit`] therefore limits them to all but two connections.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{ConnAcquireErr, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::pool::PoolInfo;
+use super::{context::PoolContext, pool::PoolInfo};
 
 /// A permit cannot be taken from a running handler, so a quarter of them, up to this number, are kept for consumers
 /// that have not started yet.
@@ -32,7 +32,6 @@ const RESERVED_CONNECTIONS: usize = 2;
 /// Permits for all but one of a pool's connections, or for its only connection. On SQLite, there is one permit.
 #[derive(Debug)]
 pub(crate) struct PoolQuota {
-    /// Keeps the pool allocated, so that no other pool can have its address.
     db: DatabaseConnection,
     permits: Semaphore,
     /// Limits the permits that consumers hold in addition to their own.
@@ -66,18 +65,15 @@ impl Division {
 impl PoolQuota {
     /// Returns the quota that is shared by all clones of `db`.
     pub(crate) fn of(db: &DatabaseConnection) -> Arc<Self> {
-        static QUOTAS: Mutex<Vec<Weak<PoolQuota>>> = Mutex::new(Vec::new());
+        PoolContext::of(db).get_or_create(|| Self::new(db))
+    }
 
+    fn new(db: &DatabaseConnection) -> Self {
         let pool = PoolInfo::of(db);
-        let mut quotas = QUOTAS.lock().unwrap_or_else(PoisonError::into_inner);
-        quotas.retain(|quota| quota.strong_count() > 0);
-        if let Some(quota) = quotas.iter().filter_map(Weak::upgrade).find(|quota| PoolInfo::of(&quota.db) == pool) {
-            return quota;
-        }
         let permits = pool.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS);
         // SQLite has one writer. Further transactions would only hold connections while they wait for it.
         let available = if db.get_database_backend() == DbBackend::Sqlite { 1 } else { permits };
-        let quota = Arc::new(Self {
+        Self {
             db: db.clone(),
             permits: Semaphore::new(available),
             shared: Semaphore::new(0),
@@ -86,9 +82,7 @@ impl PoolQuota {
             blocked_until: Mutex::default(),
             batches_paused_until: Mutex::default(),
             waiters: Semaphore::new(pool.size.saturating_sub(RESERVED_CONNECTIONS).min(Semaphore::MAX_PERMITS)),
-        });
-        quotas.push(Arc::downgrade(&quota));
-        quota
+        }
     }
 
     /// Waits for permission to use one connection. Callers are served in order, and must not hold another permit.

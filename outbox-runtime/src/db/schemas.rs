@@ -4,19 +4,14 @@
 //! The schemas are recorded per pool, for as long as a relay or a consumer uses it. Only statements that end with
 //! [`MARKER`] are changed.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{Arc, PoisonError, RwLock, Weak},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use sea_orm::{DatabaseConnection, Statement};
 
-use super::{dedicated::application_pool, pool::PoolInfo};
+use super::dedicated::PoolSelector;
 
 /// Ends the library's statements on PostgreSQL and MySQL.
 pub(super) const MARKER: &str = " /* outbox */";
-
-static PINNED: RwLock<BTreeMap<usize, Weak<Schemas>>> = RwLock::new(BTreeMap::new());
 
 /// Where a pool found the library's tables.
 #[derive(Debug)]
@@ -36,18 +31,14 @@ impl Schemas {
         tables: HashMap<&'static str, String>,
         search_path: String,
     ) -> Arc<Self> {
-        let pool = application_pool(db);
-        let mut pinned = PINNED.write().unwrap_or_else(PoisonError::into_inner);
-        pinned.retain(|_, schemas| schemas.strong_count() > 0);
-        let entry = pinned.entry(PoolInfo::of(&pool).address).or_default();
-        let schemas = entry.upgrade().unwrap_or_else(|| Arc::new(Self { tables, search_path, _pool: pool }));
-        *entry = Arc::downgrade(&schemas);
-        schemas
+        let selector = PoolSelector::new(db);
+        let pool = selector.application();
+        pool.context.get_or_create(|| Self { tables, search_path, _pool: pool.db.clone() })
     }
 
-    pub(super) fn of(db: &DatabaseConnection) -> Option<Arc<Self>> {
-        let address = PoolInfo::of(&application_pool(db)).address;
-        PINNED.read().unwrap_or_else(PoisonError::into_inner).get(&address)?.upgrade()
+    /// Returns the schemas that are pinned. Dedicated pools use those of the application's pool.
+    pub(super) fn of(selector: &PoolSelector<'_>) -> Option<Arc<Self>> {
+        selector.application().context.get()
     }
 
     /// Qualifies the tables in one of the library's statements. Doing so twice changes nothing.

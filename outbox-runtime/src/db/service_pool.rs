@@ -9,8 +9,9 @@
 //! its lease, and later ends its heartbeats.
 
 use std::{
+    convert::identity,
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -24,9 +25,10 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    context::PoolContext,
     deadline::{self, with_deadlines},
-    dedicated::{RelayPool, has_connection, open_early},
-    pool::{Usage, is_same_pool},
+    dedicated::{Dedicated, RelayPool},
+    pool::Usage,
 };
 use crate::telemetry::quiet;
 
@@ -50,22 +52,23 @@ pub(crate) struct ServicePool {
 impl ServicePool {
     /// Returns the pool that all clones of `db` share.
     pub(crate) fn of(db: &DatabaseConnection) -> Arc<Self> {
-        static POOLS: Mutex<Vec<Weak<ServicePool>>> = Mutex::new(Vec::new());
-
-        let mut pools = POOLS.lock().unwrap_or_else(PoisonError::into_inner);
-        pools.retain(|pool| pool.strong_count() > 0);
-        if let Some(pool) = pools.iter().filter_map(Weak::upgrade).find(|pool| is_same_pool(&pool.application, db)) {
+        let context = PoolContext::of(db);
+        if let Some(pool) = context.get::<Self>() {
             return pool;
         }
+        // Only the pool that is kept may open a connection.
+        context.try_insert(Self::new(db)).inspect(|pool| pool.open_single()).unwrap_or_else(identity)
+    }
+
+    fn new(db: &DatabaseConnection) -> Self {
         let RelayPool { db: busy, single, in_use, .. } = RelayPool::named(db, "outbox service");
         let ping_wanted = Arc::new(Notify::new());
         let (sender, waiting_since) = watch::channel(None);
-        let monitor = single.as_ref().map(|single| {
-            open_early(single);
+        let monitor = single.is_some().then(|| {
             let pings = monitor(db.clone(), Arc::clone(&ping_wanted), sender);
             AbortOnDropHandle::new(crate::task::spawn(with_deadlines(quiet(pings))))
         });
-        let pool = Arc::new(Self {
+        Self {
             application: db.clone(),
             busy,
             single,
@@ -74,9 +77,13 @@ impl ServicePool {
             waiting_since,
             _monitor: monitor,
             _in_use: in_use,
-        });
-        pools.push(Arc::downgrade(&pool));
-        pool
+        }
+    }
+
+    fn open_single(&self) {
+        if let Some(single) = self.single.as_ref().and_then(Dedicated::of) {
+            single.open_early();
+        }
     }
 
     /// Returns the pool for short periodic statements. It has one connection, and overflows into [`busy`](Self::busy).
@@ -88,10 +95,11 @@ impl ServicePool {
     ///
     /// The first events of a burst must not wait for a new connection, so this returns [`idle`](Self::idle) meanwhile.
     pub(crate) fn busy(&self) -> &DatabaseConnection {
-        if has_connection(&self.busy) {
+        let Some(busy) = Dedicated::of(&self.busy) else { return self.idle() };
+        if busy.has_connection() {
             return &self.busy;
         }
-        open_early(&self.busy);
+        busy.open_early();
         self.idle()
     }
 
@@ -116,7 +124,7 @@ impl ServicePool {
             return &self.application;
         }
         while Usage::of(self.idle()).idle == 0 {
-            open_early(self.idle());
+            self.open_single();
             sleep(PING_INTERVAL / 4).await;
         }
         self.idle()
@@ -151,5 +159,33 @@ async fn ping_until_answered(db: &DatabaseConnection) {
             return;
         }
         sleep(PING_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+#[cfg(feature = "postgres")]
+mod tests {
+    use sea_orm::{
+        SqlxPostgresConnector,
+        sqlx::postgres::{PgConnectOptions, PgPool},
+    };
+    use tokio::runtime::Builder;
+
+    use super::*;
+
+    /// Statements on another runtime would otherwise wait for connections that no task opens.
+    #[test]
+    fn pools_are_no_longer_dedicated_after_their_runtime_stops() -> std::io::Result<()> {
+        // The runtime never runs its tasks, so nothing connects.
+        let runtime = Builder::new_current_thread().build()?;
+        let entered = runtime.enter();
+        let application = PgPool::connect_lazy_with(PgConnectOptions::new_without_pgpass());
+        let pool = ServicePool::of(&SqlxPostgresConnector::from_sqlx_postgres_pool(application));
+        let are_dedicated = || [pool.idle(), &pool.busy].map(|db| Dedicated::of(db).is_some());
+        assert_eq!(are_dedicated(), [true, true]);
+        drop(entered);
+        drop(runtime);
+        assert_eq!(are_dedicated(), [false, false]);
+        Ok(())
     }
 }

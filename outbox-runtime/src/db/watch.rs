@@ -12,7 +12,7 @@
 
 use std::{
     future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -26,8 +26,8 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    autocommit, classify::is_outage, deadline::with_deadlines, dialect::Dialect, error::StoreError, failover,
-    pool::is_same_pool, row::Row as _, service_pool::ServicePool, tick,
+    autocommit, classify::is_outage, context::PoolContext, deadline::with_deadlines, dialect::Dialect,
+    error::StoreError, failover, row::Row as _, service_pool::ServicePool, tick,
 };
 use crate::telemetry::{chain, quiet};
 
@@ -112,7 +112,7 @@ struct Slots {
 
 #[derive(Debug)]
 struct Watch {
-    application: DatabaseConnection,
+    /// Also owns the clone of the application's pool that every part of a [`PoolContext`] needs.
     pool: Arc<ServicePool>,
     slots: Arc<Mutex<Slots>>,
     readings: watch::Sender<Readings>,
@@ -122,19 +122,11 @@ struct Watch {
 impl Watch {
     /// Returns the watch that all clones of `db` share.
     fn of(db: &DatabaseConnection) -> Arc<Self> {
-        static WATCHES: Mutex<Vec<Weak<Watch>>> = Mutex::new(Vec::new());
-
-        let mut watches = lock(&WATCHES);
-        watches.retain(|watch| watch.strong_count() > 0);
-        if let Some(watch) = watches.iter().filter_map(Weak::upgrade).find(|one| is_same_pool(&one.application, db)) {
-            return watch;
-        }
-        let (pool, slots, readings) = (ServicePool::of(db), Arc::default(), watch::Sender::default());
-        let task = tokio::spawn(run(pool.idle().clone(), Arc::clone(&slots), readings.clone()));
-        let watch =
-            Arc::new(Self { application: db.clone(), pool, slots, readings, _task: AbortOnDropHandle::new(task) });
-        watches.push(Arc::downgrade(&watch));
-        watch
+        PoolContext::of(db).get_or_create(|| {
+            let (pool, slots, readings) = (ServicePool::of(db), Arc::default(), watch::Sender::default());
+            let task = tokio::spawn(run(pool.idle().clone(), Arc::clone(&slots), readings.clone()));
+            Self { pool, slots, readings, _task: AbortOnDropHandle::new(task) }
+        })
     }
 }
 

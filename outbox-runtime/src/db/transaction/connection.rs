@@ -10,7 +10,7 @@ use super::{
     enclosing::own_query,
     guard::{TransactionGuard, begin, default_options},
 };
-use crate::db::{deadline, dedicated::PoolSelector, error::TxError, pooler::is_behind_pooler};
+use crate::db::{deadline, dedicated::PoolSelector, error::TxError};
 
 /// Runs statements, and finishes a cancelled one in a background task if the driver requires that.
 ///
@@ -46,17 +46,16 @@ impl<'c> ConnectionRef<'c> {
 }
 
 async fn run_on_pool<T, F>(
-    db: &DatabaseConnection,
+    selector: PoolSelector<'_>,
     statement: impl FnOnce(DatabaseConnection) -> F + Send,
 ) -> Result<T, DbErr>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, DbErr>> + Send + 'static,
 {
-    let selector = PoolSelector::new(db);
-    let db = selector.select().await?;
-    let statement = own_query(statement(db.clone()));
-    if deadline::applies_to(db) { deadline::run(db, Box::pin(statement)).await } else { statement.await }
+    let pool = selector.select().await?;
+    let statement = own_query(statement(pool.db.clone()));
+    if deadline::applies_to(pool) { deadline::run(pool.db, Box::pin(statement)).await } else { statement.await }
 }
 
 /// Runs a prepared statement in a transaction, which keeps the server connection that has prepared it.
@@ -86,8 +85,10 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.execute_raw(statement)).await,
-            Target::Pool(db) => run_on_pool(db, |db| async move { db.execute_raw(statement).await }).await,
+            Target::Pool(db) => match PoolSelector::new(db) {
+                pools if pools.requested().is_behind_pooler() => run_pinned(db, |tx| tx.execute_raw(statement)).await,
+                pools => run_on_pool(pools, |db| async move { db.execute_raw(statement).await }).await,
+            },
             Target::Guarded(tx) => tx.execute_raw(statement).await,
             Target::Unguarded(tx) => tx.execute_raw(statement).await,
         }
@@ -97,7 +98,7 @@ impl ConnectionTrait for ConnectionRef<'_> {
         match self.0 {
             Target::Pool(db) => {
                 let sql = sql.to_owned();
-                run_on_pool(db, |db| async move { db.execute_unprepared(&sql).await }).await
+                run_on_pool(PoolSelector::new(db), |db| async move { db.execute_unprepared(&sql).await }).await
             }
             Target::Guarded(tx) => tx.execute_unprepared(sql).await,
             Target::Unguarded(tx) => tx.execute_unprepared(sql).await,
@@ -106,8 +107,10 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.query_one_raw(statement)).await,
-            Target::Pool(db) => run_on_pool(db, |db| async move { db.query_one_raw(statement).await }).await,
+            Target::Pool(db) => match PoolSelector::new(db) {
+                pools if pools.requested().is_behind_pooler() => run_pinned(db, |tx| tx.query_one_raw(statement)).await,
+                pools => run_on_pool(pools, |db| async move { db.query_one_raw(statement).await }).await,
+            },
             Target::Guarded(tx) => tx.query_one_raw(statement).await,
             Target::Unguarded(tx) => tx.query_one_raw(statement).await,
         }
@@ -115,8 +118,10 @@ impl ConnectionTrait for ConnectionRef<'_> {
 
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         match self.0 {
-            Target::Pool(db) if is_behind_pooler(db) => run_pinned(db, |tx| tx.query_all_raw(statement)).await,
-            Target::Pool(db) => run_on_pool(db, |db| async move { db.query_all_raw(statement).await }).await,
+            Target::Pool(db) => match PoolSelector::new(db) {
+                pools if pools.requested().is_behind_pooler() => run_pinned(db, |tx| tx.query_all_raw(statement)).await,
+                pools => run_on_pool(pools, |db| async move { db.query_all_raw(statement).await }).await,
+            },
             Target::Guarded(tx) => tx.query_all_raw(statement).await,
             Target::Unguarded(tx) => tx.query_all_raw(statement).await,
         }

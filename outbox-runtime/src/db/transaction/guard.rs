@@ -19,6 +19,7 @@ use tokio::{
 use super::{enclosing::own_query, spawn_on_drop::SpawnOnDrop, sqlite};
 use crate::{
     db::{
+        context::PoolRef,
         deadline,
         dedicated::PoolSelector,
         dialect::Dialect,
@@ -73,7 +74,7 @@ pub(crate) fn begin(
             let pool = selector.select().await.map_err(TxError::Begin)?;
             let error = match begin_on(pool, options).await {
                 Err(TxError::Begin(error)) => error,
-                result => return result,
+                result => return result.map(|tx| TransactionGuard { schemas: Schemas::of(&selector), ..tx }),
             };
             if !selector.must_repeat(pool, &error).await {
                 return Err(TxError::Begin(error));
@@ -82,30 +83,29 @@ pub(crate) fn begin(
     }))
 }
 
-async fn begin_on(db: &DatabaseConnection, mut options: TransactionOptions) -> Result<TransactionGuard, TxError> {
+async fn begin_on(pool: PoolRef<'_>, mut options: TransactionOptions) -> Result<TransactionGuard, TxError> {
     let mut waiter = None;
-    if db.get_database_backend() == DbBackend::Sqlite {
+    if pool.db.get_database_backend() == DbBackend::Sqlite {
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.
         let mode = options.sqlite_transaction_mode.get_or_insert(SqliteTransactionMode::Immediate);
         if !matches!(mode, SqliteTransactionMode::Deferred) {
-            waiter = WaiterPermit::acquire(db).await.map_err(TxError::Begin)?;
+            waiter = WaiterPermit::acquire(pool.db).await.map_err(TxError::Begin)?;
         }
     }
-    let pool = db;
-    let db = db.clone();
+    let (db, is_behind_pooler, is_guarded) = (pool.db.clone(), pool.is_behind_pooler(), deadline::applies_to(pool));
     let future = Box::pin(async move {
-        if !pooler::is_behind_pooler(&db) {
+        if !is_behind_pooler {
             let result = db.begin_with_options(options).await;
             drop(waiter);
-            return result.map(|tx| TransactionGuard::new(&db, tx));
+            return result.map(|tx| TransactionGuard::new(&db, tx, is_guarded));
         }
         let preamble = pooler::transaction_preamble(options.isolation_level.take(), options.access_mode.take());
         let tx = db.begin_with_options(options).await?;
         tx.execute_unprepared(&preamble).await?;
-        Ok(TransactionGuard::new(&db, tx))
+        Ok(TransactionGuard::new(&db, tx, is_guarded))
     });
-    if deadline::applies_to(pool) {
-        return deadline::run(pool, future).await.map_err(TxError::Begin);
+    if is_guarded {
+        return deadline::run(pool.db, future).await.map_err(TxError::Begin);
     }
     SpawnOnDrop::from_boxed(future).await.map_err(TxError::Begin)
 }
@@ -124,19 +124,19 @@ pub(crate) struct TransactionGuard {
 }
 
 impl TransactionGuard {
-    fn new(db: &DatabaseConnection, tx: DatabaseTransaction) -> Self {
+    fn new(db: &DatabaseConnection, tx: DatabaseTransaction, is_guarded: bool) -> Self {
         let tx = Arc::new(tx);
         let connection = || Connection { pool: db.clone(), turn: Arc::default(), awaits_reply: AtomicBool::new(false) };
         let top_level = TopLevel {
             tx: Some(Arc::clone(&tx)),
-            connection: deadline::applies_to(db).then(connection).map(Arc::new),
+            connection: is_guarded.then(connection).map(Arc::new),
             savepoints: Mutex::default(),
             discard: AtomicBool::new(false),
             restores_search_path: AtomicBool::new(false),
             allows_ddl: AtomicBool::new(false),
             is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
-        Self { tx, top_level: Arc::new(top_level), schemas: Schemas::of(db) }
+        Self { tx, top_level: Arc::new(top_level), schemas: None }
     }
 
     /// Returns the underlying transaction if its statements can be cancelled without this guard.
