@@ -7,6 +7,7 @@ mod classify;
 mod connection;
 mod context;
 pub(crate) mod copy;
+mod counter;
 mod deadline;
 mod dedicated;
 pub(crate) mod dialect;

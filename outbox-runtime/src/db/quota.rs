@@ -20,7 +20,11 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{context::PoolContext, pool::PoolInfo};
+use super::{
+    context::PoolContext,
+    counter::{CountGuard, Counter},
+    pool::PoolInfo,
+};
 
 /// A permit cannot be taken from a running handler, so a quarter of them, up to this number, are kept for consumers
 /// that have not started yet.
@@ -263,26 +267,6 @@ impl Drop for SharedPermit<'_> {
             permit.forget();
         }
     }
-}
-
-/// Counts its live guards.
-#[derive(Debug, Default)]
-struct Counter(Arc<()>);
-
-impl Counter {
-    fn enter(&self) -> CountGuard {
-        CountGuard { _token: Arc::clone(&self.0) }
-    }
-
-    fn get(&self) -> usize {
-        Arc::strong_count(&self.0) - 1
-    }
-}
-
-#[derive(Debug)]
-#[must_use]
-pub(crate) struct CountGuard {
-    _token: Arc<()>,
 }
 
 /// Permission to use one connection, which is returned on drop.
