@@ -23,7 +23,6 @@ use super::{
     dedicated::PoolSelector,
     error::{StoreError, TxError},
     failover::reconnect_if_read_only,
-    quota::WaiterPermit,
     row::{Decode as _, FromRow},
     schemas::Schemas,
     transaction::{
@@ -31,6 +30,7 @@ use super::{
         enclosing::own_query,
         guard::{begin, default_options},
     },
+    write_lock::WaiterPermit,
 };
 
 /// The idle timeout ends the transaction of a frozen process, which would otherwise keep its locks. JIT compilation
@@ -262,7 +262,7 @@ fn run_with_retry<'a>(
                 run_in_transaction(db, statement, &mut operation).await
             } else {
                 let needs_write_lock = db.get_database_backend() == DbBackend::Sqlite && is_write(&statement.sql);
-                let _waiter = if needs_write_lock { WaiterPermit::acquire(db).await? } else { None };
+                let _waiter = if needs_write_lock { WaiterPermit::acquire(selector.requested()).await? } else { None };
                 let selected = *pool.insert(selector.select().await?);
                 let streaming = (!deadline::applies_to(selected)).then_some(selected.db);
                 own_query(operation.run(ConnectionRef::pool(selected.db), streaming, statement)).await

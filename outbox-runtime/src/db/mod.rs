@@ -29,6 +29,7 @@ pub(crate) mod tick;
 mod timeout;
 mod transaction;
 mod watch;
+mod write_lock;
 
 pub(crate) use audited::execute_audited;
 pub(crate) use classify::{

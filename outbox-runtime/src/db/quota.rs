@@ -7,17 +7,14 @@
 //!
 //! A permit covers one transaction, not an external call or a backoff. A running handler cannot give one back, so a few
 //! are kept for consumers that start later, and an idle consumer does not lend its own.
-//!
-//! On SQLite, a writer also holds a connection while it waits for the write lock. If waiting writers held them all, the
-//! holder of the lock could not read from the pool. [`WaiterPermit`] therefore limits them to all but two connections.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ConnAcquireErr, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
+use sea_orm::{DatabaseConnection, DbBackend};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::{Instant, timeout},
+    time::Instant,
 };
 
 use super::{
@@ -29,9 +26,6 @@ use super::{
 /// A permit cannot be taken from a running handler, so a quarter of them, up to this number, are kept for consumers
 /// that have not started yet.
 const MAX_LATE_CONSUMERS: usize = 3;
-
-/// The connections that waiting SQLite writers leave alone: one for the holder of the write lock, and one for reads.
-const RESERVED_CONNECTIONS: usize = 2;
 
 /// Permits for all but one of a pool's connections, or for its only connection. On SQLite, there is one permit.
 #[derive(Debug)]
@@ -47,8 +41,6 @@ pub(crate) struct PoolQuota {
     blocked_until: Mutex<Option<Instant>>,
     /// See [`PoolShare::pause_batches`].
     batches_paused_until: Mutex<Option<Instant>>,
-    /// The available [`WaiterPermit`]s.
-    waiters: Semaphore,
 }
 
 #[derive(Debug)]
@@ -85,7 +77,6 @@ impl PoolQuota {
             handlers: Counter::default(),
             blocked_until: Mutex::default(),
             batches_paused_until: Mutex::default(),
-            waiters: Semaphore::new(pool.size.saturating_sub(RESERVED_CONNECTIONS).min(Semaphore::MAX_PERMITS)),
         }
     }
 
@@ -115,37 +106,6 @@ impl PoolQuota {
 pub(crate) fn is_blocked_by_handler(db: &DatabaseConnection) -> bool {
     let until = *PoolQuota::of(db).blocked_until.lock().unwrap_or_else(PoisonError::into_inner);
     until.is_some_and(|until| Instant::now() < until)
-}
-
-/// Permission to hold a connection while waiting for SQLite's write lock, which is returned on drop.
-#[must_use]
-pub(super) struct WaiterPermit(Arc<PoolQuota>);
-
-impl WaiterPermit {
-    /// Waits for a permit in order of arrival. Returns `None` if the pool is too small to reserve a connection.
-    ///
-    /// Fails after the pool's `acquire_timeout`, with the same error as an exhausted pool.
-    pub(super) fn acquire(db: &DatabaseConnection) -> BoxFuture<'_, Result<Option<Self>, DbErr>> {
-        Box::pin(async move {
-            let pool = PoolInfo::of(db);
-            if pool.size <= RESERVED_CONNECTIONS || db.is_mock_connection() {
-                return Ok(None);
-            }
-            let quota = PoolQuota::of(db);
-            // The semaphore is never closed.
-            let Ok(Ok(permit)) = timeout(pool.acquire_timeout, quota.waiters.acquire()).await else {
-                return Err(DbErr::ConnectionAcquire(ConnAcquireErr::Timeout));
-            };
-            permit.forget();
-            Ok(Some(Self(quota)))
-        })
-    }
-}
-
-impl Drop for WaiterPermit {
-    fn drop(&mut self) {
-        self.0.waiters.add_permits(1);
-    }
 }
 
 /// One consumer's access to a [`PoolQuota`].

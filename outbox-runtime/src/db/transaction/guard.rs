@@ -25,9 +25,9 @@ use crate::{
         dialect::Dialect,
         error::TxError,
         pooler,
-        quota::WaiterPermit,
         schemas::{MARKER, Schemas},
         sql::{Reach, Refusal, impact_of},
+        write_lock::WaiterPermit,
     },
     task::spawn_on,
 };
@@ -89,7 +89,7 @@ async fn begin_on(pool: PoolRef<'_>, mut options: TransactionOptions) -> Result<
         // A deferred transaction that has read cannot acquire the write lock after another connection has written.
         let mode = options.sqlite_transaction_mode.get_or_insert(SqliteTransactionMode::Immediate);
         if !matches!(mode, SqliteTransactionMode::Deferred) {
-            waiter = WaiterPermit::acquire(pool.db).await.map_err(TxError::Begin)?;
+            waiter = WaiterPermit::acquire(pool).await.map_err(TxError::Begin)?;
         }
     }
     let (db, is_behind_pooler, is_guarded) = (pool.db.clone(), pool.is_behind_pooler(), deadline::applies_to(pool));
