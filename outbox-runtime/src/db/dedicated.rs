@@ -73,7 +73,8 @@ const MYSQL_LIMIT: &str = "SELECT CAST(@@max_user_connections AS SIGNED) FROM DU
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<(), sqlx::Error>>;
-pub(super) type Probe<DB> =
+/// Runs a fixed query directly on one of sqlx's connections.
+pub(super) type RawQuery<DB> =
     fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<Vec<<DB as Database>::Row>, sqlx::Error>>;
 
 /// Selects the pool for one statement or transaction. Changes nothing unless `db` is a dedicated pool.
@@ -331,7 +332,7 @@ impl Dedicated {
 /// The role's connection limit, which is read on first use.
 struct RoleLimit<DB: Database> {
     application: Pool<DB>,
-    query: Probe<DB>,
+    query: RawQuery<DB>,
     value: OnceCell<Option<usize>>,
 }
 
@@ -420,7 +421,7 @@ impl RelayPool {
         parent: &Pool<DB>,
         customize: impl Fn(Options<DB>) -> Options<DB> + Send + Sync + 'static,
         ping: Ping<DB>,
-        read_limit: Probe<DB>,
+        read_limit: RawQuery<DB>,
         wrap: fn(Pool<DB>) -> DatabaseConnection,
     ) -> Self
     where

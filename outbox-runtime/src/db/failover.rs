@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     classify::is_read_only,
     context::PoolContext,
-    dedicated::{Dedicated, Probe},
+    dedicated::{Dedicated, RawQuery},
     dialect::Dialect,
 };
 
@@ -33,7 +33,7 @@ const SWEEP_DELAY: Duration = Duration::from_millis(250);
 /// A plain `DatabaseTransaction` does not reveal its pool, so its errors cannot start a sweep. A relay therefore also
 /// sweeps the application's pool, and repeats that until new connections are writable.
 const MAX_PARENT_SWEEPS: u32 = 8;
-const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts closing the pool's connections to read-only servers, if such a server may have caused `error`.
 pub(crate) fn reconnect_if_read_only(db: &DatabaseConnection, error: &DbErr) {
@@ -69,7 +69,7 @@ struct RunningSweep {
     _pool: DatabaseConnection,
 }
 
-fn start_sweep<DB: Database>(db: &DatabaseConnection, pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>) {
+fn start_sweep<DB: Database>(db: &DatabaseConnection, pool: &Pool<DB>, max_sweeps: u32, read_only: RawQuery<DB>) {
     let context = PoolContext::of(db);
     if let Some(dedicated) = context.get::<Dedicated>() {
         reconnect(dedicated.application().db, MAX_PARENT_SWEEPS);
@@ -84,7 +84,7 @@ fn start_sweep<DB: Database>(db: &DatabaseConnection, pool: &Pool<DB>, max_sweep
         let _running = running;
         for round in 1..=max_sweeps {
             sleep(SWEEP_DELAY * round).await;
-            let closed = sweep(&pool, probe).await;
+            let closed = sweep(&pool, read_only).await;
             if closed == 0 {
                 break;
             }
@@ -94,12 +94,12 @@ fn start_sweep<DB: Database>(db: &DatabaseConnection, pool: &Pool<DB>, max_sweep
 }
 
 /// Returns the number of closed connections.
-async fn sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) -> u32 {
+async fn sweep<DB: Database>(pool: &Pool<DB>, read_only: RawQuery<DB>) -> u32 {
     let mut closed = 0;
     // The pool hands out idle connections in turn. One that is missed causes another error, and another sweep.
     for _ in 0..pool.size().max(1) {
         let Ok(mut connection) = pool.acquire().await else { break };
-        if !matches!(timeout(PROBE_TIMEOUT, probe(&mut connection)).await, Ok(Ok(rows)) if rows.is_empty()) {
+        if !matches!(timeout(QUERY_TIMEOUT, read_only(&mut connection)).await, Ok(Ok(rows)) if rows.is_empty()) {
             connection.close_on_drop();
             closed += 1;
         }
