@@ -20,6 +20,7 @@ use tokio::{
 use super::{
     context::PoolContext,
     counter::{CountGuard, Counter},
+    handlers::RunningHandlers,
     pool::PoolInfo,
 };
 
@@ -35,10 +36,6 @@ pub(crate) struct PoolQuota {
     /// Limits the permits that consumers hold in addition to their own.
     shared: Semaphore,
     division: Mutex<Division>,
-    /// The number of handlers that are running in a transaction.
-    handlers: Counter,
-    /// See [`is_blocked_by_handler`].
-    blocked_until: Mutex<Option<Instant>>,
     /// See [`PoolShare::pause_batches`].
     batches_paused_until: Mutex<Option<Instant>>,
 }
@@ -74,8 +71,6 @@ impl PoolQuota {
             permits: Semaphore::new(available),
             shared: Semaphore::new(0),
             division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
-            handlers: Counter::default(),
-            blocked_until: Mutex::default(),
             batches_paused_until: Mutex::default(),
         }
     }
@@ -101,13 +96,6 @@ impl PoolQuota {
     }
 }
 
-/// Returns whether a handler has been reported for holding the only connection of `db`. Other tasks then do not log
-/// their timeouts, which would suggest an outage.
-pub(crate) fn is_blocked_by_handler(db: &DatabaseConnection) -> bool {
-    let until = *PoolQuota::of(db).blocked_until.lock().unwrap_or_else(PoisonError::into_inner);
-    until.is_some_and(|until| Instant::now() < until)
-}
-
 /// One consumer's access to a [`PoolQuota`].
 #[derive(Debug)]
 pub(crate) struct PoolShare {
@@ -115,13 +103,14 @@ pub(crate) struct PoolShare {
     own: Semaphore,
     /// The number of [`ConnectionPermit`]s that this consumer holds.
     held: Counter,
+    pub(crate) handlers: Arc<RunningHandlers>,
 }
 
 impl PoolShare {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
         let quota = PoolQuota::of(db);
         quota.divide(1);
-        Self { quota, own: Semaphore::new(1), held: Counter::default() }
+        Self { quota, own: Semaphore::new(1), held: Counter::default(), handlers: RunningHandlers::of(db) }
     }
 
     /// Returns the pool's `max_connections`.
@@ -173,16 +162,6 @@ impl PoolShare {
         self.held.get() <= 1 && self.quota.division().consumers > 1
     }
 
-    /// Counts a connection as held by a handler until the guard is dropped.
-    pub(crate) fn handler_guard(&self) -> CountGuard {
-        self.quota.handlers.enter()
-    }
-
-    /// Makes [`is_blocked_by_handler`] true until `deadline`.
-    pub(crate) fn set_blocked_until(&self, deadline: Instant) {
-        *self.quota.blocked_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(deadline);
-    }
-
     /// Delays the next batch of every consumer of the pool. With separate pauses, two projections would take turns
     /// holding SQLite's write lock, and other writers would time out.
     pub(crate) fn pause_batches(&self, until: Instant) {
@@ -193,16 +172,6 @@ impl PoolShare {
     pub(crate) fn batches_paused_until(&self) -> Option<Instant> {
         let until = *self.quota.batches_paused_until.lock().unwrap_or_else(PoisonError::into_inner);
         until.filter(|until| Instant::now() < *until)
-    }
-
-    /// Returns whether a handler of any consumer holds a connection.
-    pub(crate) fn has_running_handlers(&self) -> bool {
-        self.quota.handlers.get() > 0
-    }
-
-    /// Returns whether handlers hold every connection, so that no other query can reach the database.
-    pub(crate) fn is_exhausted_by_handlers(&self) -> bool {
-        self.quota.handlers.get() >= self.pool_size()
     }
 }
 

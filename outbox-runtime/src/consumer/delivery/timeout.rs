@@ -32,7 +32,7 @@ struct PoolExhausted(#[source] BoxError);
 ///
 /// The pool does not show who is waiting for it, so a slow handler looks like one that waits for a second connection.
 pub(crate) async fn holding_connection<F: Future>(instance: &Instance, handler: F) -> F::Output {
-    let _handler = instance.quota.handler_guard();
+    let _handler = instance.quota.handlers.enter();
     if instance.quota.pool_size() > 1 {
         return handler.await;
     }
@@ -43,7 +43,7 @@ pub(crate) async fn holding_connection<F: Future>(instance: &Instance, handler: 
             return output;
         }
         // This outlasts the handler, because the other tasks need a moment to recover.
-        instance.quota.set_blocked_until(Instant::now() + BLOCKING_AFTER * 2);
+        instance.quota.handlers.set_blocked_until(Instant::now() + BLOCKING_AFTER * 2);
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 consumer = &*instance.name,

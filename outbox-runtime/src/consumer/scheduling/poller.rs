@@ -84,7 +84,7 @@ impl<'a> Poller<'a> {
         let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
         // Only a poll reports that the handlers of other consumers leave this one no connection.
         // SQLite has one permit, so idle consumers that tested it on the same tick would make each other poll.
-        let has_connection = || !quota.has_running_handlers() || quota.acquire().now_or_never().is_some();
+        let has_connection = || quota.handlers.is_empty() || quota.acquire().now_or_never().is_some();
         let skipped = findings.skip(probe, status.is_paused()).filter(|_| has_connection());
         let (due, next_in) = match skipped {
             Some(delay) => (Vec::new(), delay),
@@ -128,7 +128,7 @@ impl<'a> Poller<'a> {
     /// Reports the cause of a slow or failed poll.
     fn unready_guard(&self) -> OutageGuard<'a> {
         let Instance { quota, status, .. } = self.instance;
-        if quota.is_exhausted_by_handlers() { status.stall_guard() } else { status.outage_guard() }
+        if quota.handlers.is_pool_exhausted() { status.stall_guard() } else { status.outage_guard() }
     }
 
     /// Returns the due aggregates, and the delay before the next poll.
