@@ -29,13 +29,11 @@ use crate::{
             versions::{Fleet, Mismatch},
         },
         migrations::has_outbox,
-        outbox::{
-            feed::{self, BatchId},
-            firing,
-        },
+        outbox::firing,
         parked_event::Reason,
         stats::{
-            progress::{self, FeedProgress, Queue},
+            marks::{MarkOutcome, Marks, TransportState},
+            progress::{self, FeedProgress},
             verify::now,
         },
     },
@@ -225,10 +223,8 @@ enum Goal {
     Fired,
     /// The projection's stored progress has passed this time.
     Applied(DateTime<Utc>),
-    /// The events of this queue are in the feed.
-    InFeed(Queue),
-    /// All instances of the consumer have acknowledged the feed up to the end of this batch.
-    Acknowledged { batch: BatchId, end: i64 },
+    /// The consumer has passed a [mark](crate::store::stats::marks) in the feed.
+    Read,
     /// None of the events that the consumer had parked by this time is still parked.
     Unparked(DateTime<Utc>),
 }
@@ -242,6 +238,7 @@ struct Wait<'a> {
     /// By the clock of `outbox`.
     called_at: DateTime<Utc>,
     goal: Goal,
+    marks: Marks<()>,
     /// The record of the previous poll.
     seen: Option<Record>,
     /// Set if the previous poll found that this process runs a version that does not own the tables.
@@ -262,6 +259,7 @@ impl<'a> Wait<'a> {
             has_outbox: has_outbox(outbox).await?,
             called_at,
             goal: Goal::Fired,
+            marks: Marks::new(),
             seen: None,
             mismatch: None,
         })
@@ -277,14 +275,13 @@ impl<'a> Wait<'a> {
         }
         // A failover or a new subscription can undo progress that an earlier poll has seen.
         if self.seen.replace(entry.record.clone()).is_some_and(|seen| !seen.is_same_turn(&entry.record)) {
-            self.goal = Goal::Fired;
+            (self.goal, self.marks) = (Goal::Fired, Marks::new());
         }
         loop {
             let next = match self.goal {
                 Goal::Fired => self.after_firing(&entry).await?,
                 Goal::Applied(time) => return Ok(entry.has_applied_until(time)),
-                Goal::InFeed(queue) => self.after_publishing(&entry, queue).await?,
-                Goal::Acknowledged { batch, end } => self.after_acknowledgement(&entry, batch, end).await?,
+                Goal::Read => self.after_reading(&entry).await?,
                 Goal::Unparked(time) => return Ok(!lookup::has_parked(self.db, &entry.name, time).await?),
             };
             let Some(next) = next else { return Ok(false) };
@@ -298,26 +295,19 @@ impl<'a> Wait<'a> {
         } else if entry.record.is_read_model() {
             Some(Goal::Applied(now(self.db).await?))
         } else {
-            self.feed(entry).await?.map(|feed| Goal::InFeed(feed.queue))
+            Some(Goal::Read)
         })
     }
 
-    async fn after_publishing(&self, entry: &Entry, queue: Queue) -> Result<Option<Goal>, StoreError> {
-        let Some(published) = self.feed(entry).await?.filter(|feed| feed.queue.has_passed(queue)) else {
-            return Ok(None);
-        };
-        // A crash of the database can lose the batch between these two queries.
-        let last = feed::last(self.outbox).await?.filter(|last| last.end >= published.end_position);
-        Ok(last.map(|last| Goal::Acknowledged { batch: last.id, end: last.end }))
-    }
-
-    async fn after_acknowledgement(&self, entry: &Entry, batch: BatchId, end: i64) -> Result<Option<Goal>, StoreError> {
-        if self.feed(entry).await?.is_none_or(|feed| feed.next_position < end.min(feed.end_position)) {
-            return Ok(None);
-        }
-        // A crash of the database can lose a batch. Its events then get other positions, so the wait begins again.
-        let is_intact = feed::read(self.outbox, batch.position, end).await?.iter().any(|stored| stored.id == batch);
-        Ok(Some(if is_intact { Goal::Unparked(now(self.db).await?) } else { Goal::Fired }))
+    async fn after_reading(&mut self, entry: &Entry) -> Result<Option<Goal>, StoreError> {
+        let Some(feed) = self.feed(entry).await? else { return Ok(None) };
+        let state = TransportState::of_feed(self.outbox, feed);
+        Ok(match self.marks.update((), &state).await? {
+            MarkOutcome::Passed(()) => Some(Goal::Unparked(now(self.db).await?)),
+            MarkOutcome::Pending => None,
+            // The database may also have lost the firing of a timer.
+            MarkOutcome::Discarded => Some(Goal::Fired),
+        })
     }
 
     /// Returns no instances for a consumer, or without access to the heartbeats.

@@ -7,13 +7,10 @@
 //! The projection must keep writing that time while it is idle. If a caller derived it from the absence of new events,
 //! an old snapshot or a lagging replica would report stale tables as current.
 //!
-//! A *mark* is a time, and the queues of unpublished events just after it. Once those events have been published, the
-//! mark notes the end of the transport. Once the projection has acknowledged everything up to that end, each event is
-//! applied or parked. The time is stored when none of them is parked, and an index has also sent their documents.
-//!
-//! Each step compares with what an earlier one saw, so a projection that is never idle makes progress too.
+//! Once the projection has passed the [mark](crate::store::stats::marks) of a time, each earlier event is applied or
+//! parked. The time is stored when none of them is parked, and an index has also sent their documents.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use sea_orm::DatabaseConnection;
@@ -29,56 +26,21 @@ use crate::{
         inbox::{idle, record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
         stats::{
-            progress::{self, FeedProgressOf, Queue},
+            marks::{MarkOutcome, Marks, TransportState},
+            progress::{self, FeedProgressOf},
             verify::now,
         },
     },
 };
 
-const MAX_MARKS: usize = 64;
 /// A rebuild that has protected the log for this long without resetting the projection has been abandoned.
 const MAX_RESET_TIME: TimeDelta = TimeDelta::hours(1);
-
-/// The state of the transport. Positions are those of the feed, or microseconds for a broker.
-struct Observation {
-    queues: Vec<Queue>,
-    /// Every event that has left the queues precedes this position.
-    end: i64,
-    acknowledged: i64,
-}
-
-struct Mark {
-    time: DateTime<Utc>,
-    queues: Vec<Queue>,
-    end: Option<i64>,
-}
-
-/// The marks that the projection has not passed, oldest first.
-#[derive(Default)]
-struct Marks(VecDeque<Mark>);
-
-impl Marks {
-    /// Adds a mark for `time`, which must precede `seen`. Returns the time of the latest mark that has now been passed.
-    fn update(&mut self, time: DateTime<Utc>, seen: &Observation) -> Option<DateTime<Utc>> {
-        if self.0.len() >= MAX_MARKS {
-            self.0 = self.0.drain(..).step_by(2).collect();
-        }
-        self.0.push_back(Mark { time, queues: seen.queues.clone(), end: None });
-        for mark in &mut self.0 {
-            if seen.queues.iter().zip(&mark.queues).all(|(queue, earlier)| queue.has_passed(*earlier)) {
-                mark.end.get_or_insert(seen.end);
-            }
-        }
-        let last = self.0.iter().rposition(|mark| mark.end.is_some_and(|end| end <= seen.acknowledged))?;
-        self.0.drain(..=last).next_back().map(|mark| mark.time)
-    }
-}
 
 /// Records the progress of one live turn.
 pub(crate) struct Progress<'a> {
     instance: &'a Instance,
     logs: Logs,
-    marks: Marks,
+    marks: Marks<DateTime<Utc>>,
     /// Every event that was committed before this time is applied or parked.
     received: Option<DateTime<Utc>>,
     /// An earlier value of `received`, and a time by which its events had been parked.
@@ -92,15 +54,7 @@ pub(crate) struct Progress<'a> {
 impl<'a> Progress<'a> {
     pub(crate) fn new(instance: &'a Instance, logs: Logs, record: &Record) -> Self {
         let received = record.catch_up.measured_at();
-        Self {
-            instance,
-            logs,
-            marks: Marks::default(),
-            received,
-            blocked: None,
-            unsent: None,
-            producers: BTreeSet::new(),
-        }
+        Self { instance, logs, marks: Marks::new(), received, blocked: None, unsent: None, producers: BTreeSet::new() }
     }
 
     /// Stores what the projection has applied or lacks. `entry` must have just been read, and is updated.
@@ -116,8 +70,10 @@ impl<'a> Progress<'a> {
         if self.logs.is_empty() {
             return Ok(());
         }
-        if let Some(seen) = self.observe(entry, idle_pool).await? {
-            self.received = self.received.max(self.marks.update(entry.now, &seen));
+        if let Some(state) = self.observe(entry, idle_pool).await?
+            && let MarkOutcome::Passed(time) = self.marks.update(entry.now, &state).await?
+        {
+            self.received = self.received.max(Some(time));
         }
         // If these change the record, nothing is stored until the next call.
         if let Some(loss) = status.unstored_loss() {
@@ -152,7 +108,7 @@ impl<'a> Progress<'a> {
         &self,
         entry: &Entry,
         idle_pool: Option<&DatabaseConnection>,
-    ) -> Result<Option<Observation>, StoreError> {
+    ) -> Result<Option<TransportState>, StoreError> {
         let Instance { name, db, status, .. } = self.instance;
         let pool_of = |other| idle_pool.filter(|_| is_same_pool(db, other)).unwrap_or(other);
         if let Some(log) = self.logs.feed() {
@@ -165,16 +121,13 @@ impl<'a> Progress<'a> {
             if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {
                 subscriptions::unprotect_log(log, name, obsolete_until).await?;
             }
-            let seen =
-                Observation { queues: vec![feed.queue], end: feed.end_position, acknowledged: feed.next_position };
-            return Ok(Some(seen));
+            return Ok(Some(TransportState::of_feed(log, feed)));
         }
         let mut queues = Vec::new();
         for log in self.logs.by_id().values() {
             queues.extend(progress::of_publishers(pool_of(log)).await?);
         }
-        let acknowledged = status.drained_at().or(status.idle_at()).unwrap_or_default().timestamp_micros();
-        Ok(Some(Observation { queues, end: now(pool_of(db)).await?.timestamp_micros() + 1, acknowledged }))
+        TransportState::of_broker(pool_of(db), queues, status.drained_at().or(status.idle_at())).await.map(Some)
     }
 
     /// Returns a time before which every event has been received, and none is parked.
@@ -267,36 +220,4 @@ pub(crate) async fn find_unhandled(instance: &Instance, logs: &Logs, before: &Re
         }
     };
     instance.store.registry.update(&instance.db, &change).await.map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn update(marks: &mut Marks, second: i64, queue: Option<(i64, i64)>, end: i64, acknowledged: i64) -> Option<i64> {
-        let (lowest, highest) = queue.unzip();
-        let seen = Observation { queues: vec![Queue { lowest, highest }], end, acknowledged };
-        marks.update(DateTime::UNIX_EPOCH + TimeDelta::seconds(second), &seen).map(|time| time.timestamp())
-    }
-
-    #[test]
-    fn mark_waits_for_unpublished_and_then_for_unacknowledged_events() {
-        let marks = &mut Marks::default();
-        assert_eq!(update(marks, 1, None, 1, 1), Some(1));
-        assert_eq!(update(marks, 2, Some((1, 5)), 1, 1), None);
-        assert_eq!(update(marks, 3, Some((5, 8)), 5, 5), None);
-        assert_eq!(update(marks, 4, Some((6, 9)), 6, 5), None);
-        assert_eq!(update(marks, 5, Some((9, 12)), 9, 6), Some(2));
-        assert_eq!(update(marks, 6, None, 13, 13), Some(6));
-    }
-
-    #[test]
-    fn long_backlog_keeps_its_oldest_mark_in_bounded_memory() {
-        let marks = &mut Marks::default();
-        for second in 1..1_000 {
-            assert_eq!(update(marks, second, None, second, 0), None);
-        }
-        assert!(marks.0.len() <= MAX_MARKS);
-        assert_eq!(update(marks, 1_000, None, 1_000, 1), Some(1));
-    }
 }

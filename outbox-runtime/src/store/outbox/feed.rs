@@ -26,8 +26,9 @@ pub(crate) const HAS_FANOUT: &str = "EXISTS (SELECT 1 FROM outbox_fanout)";
 pub(super) const COLUMNS: &str = "f.first_position, f.next_position, f.stamp, f.event_ids, f.headers";
 
 /// Identifies a batch as one server has stored it. A database that loses transactions assigns positions again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, FromRow)]
 pub(crate) struct BatchId {
+    #[row("first_position")]
     pub(crate) position: i64,
     stamp: i64,
     server: i64,
@@ -57,13 +58,12 @@ pub(crate) struct Batch {
 
 impl FromRow for Batch {
     fn from_row(row: &QueryResult) -> Result<Self, DbErr> {
-        let number = |column| row.get::<i64>(column);
         let headers = row.get::<Option<String>>("headers")?.map(|text| serde_json::from_str(&text));
         let headers = headers.transpose().map_err(|error| DbErr::Json(error.to_string()))?;
         let event_ids: Vec<u8> = row.get("event_ids")?;
         Ok(Self {
-            id: BatchId { position: number("first_position")?, stamp: number("stamp")?, server: number("server")? },
-            end: number("next_position")?,
+            id: BatchId::from_row(row)?,
+            end: row.get("next_position")?,
             event_ids: event_ids.as_chunks().0.iter().copied().map(Uuid::from_bytes).collect(),
             headers: headers.map(upgrade_headers).unwrap_or_default(),
         })
@@ -96,6 +96,11 @@ async fn select(db: &DatabaseConnection, filter: &str, values: &[i64]) -> Result
 /// Returns the last batch, or `None` before the first subscription.
 pub(crate) async fn last(db: &DatabaseConnection) -> Result<Option<Batch>, StoreError> {
     Ok(select(db, "ORDER BY f.first_position DESC LIMIT 1", &[]).await?.pop())
+}
+
+/// Returns whether the batch still exists, on the same server.
+pub(crate) async fn has_batch(db: &DatabaseConnection, id: BatchId) -> Result<bool, StoreError> {
+    Ok(select(db, "WHERE f.first_position = $1", &[id.position]).await?.iter().any(|batch| batch.id == id))
 }
 
 /// Returns the batches that contain the positions from `start` until before `end`, or none if `start` was deleted.

@@ -9,20 +9,27 @@ use crate::{
         batch::{Replies, Request},
     },
     store::outbox::{
-        debezium,
-        feed::END,
+        debezium::{self, ConnectorState},
+        feed::BatchId,
         route::{Route, rows_in_feed},
     },
 };
 
 /// The lowest and highest position in a queue of unpublished events. Both are `None` if it is empty.
-#[derive(Clone, Copy, Debug, Default, FromRow)]
+#[derive(Clone, Copy, Debug, FromRow)]
 pub(crate) struct Queue {
-    pub(crate) lowest: Option<i64>,
-    pub(crate) highest: Option<i64>,
+    pub(super) lowest: Option<i64>,
+    pub(super) highest: Option<i64>,
 }
 
 impl Queue {
+    /// Returns the part of the write-ahead log that Debezium has not confirmed.
+    pub(crate) fn of_connector(state: &ConnectorState) -> Self {
+        // During its snapshot, a connector does not stream, and its slot is ahead of what it has published.
+        let confirmed = state.sender.and(state.confirmed).unwrap_or(0);
+        Self { lowest: Some(confirmed + 1), highest: Some(state.position) }
+    }
+
     fn columns(dialect: Dialect, route: Route) -> String {
         let end = |rows: &str, order| format!("(SELECT p.position FROM {rows} ORDER BY 1 {order} LIMIT 1)");
         let column = |order, function| match (route, dialect) {
@@ -40,7 +47,7 @@ impl Queue {
     }
 
     /// Returns whether every event of an earlier state of the queue has been published.
-    pub(crate) fn has_passed(self, earlier: Self) -> bool {
+    pub(super) fn has_passed(self, earlier: Self) -> bool {
         self.lowest.is_none() || self.lowest > earlier.highest
     }
 }
@@ -50,9 +57,10 @@ impl Queue {
 pub(crate) struct FeedProgress {
     subscription_id: i64,
     #[row(try_with = Queue::from_row)]
-    pub(crate) queue: Queue,
+    pub(super) queue: Queue,
+    #[row(try_with = BatchId::from_row)]
+    pub(super) last_batch: BatchId,
     pub(crate) end_position: i64,
-
     pub(crate) next_position: i64,
     pub(crate) protected_at: Option<DateTime<Utc>>,
 }
@@ -77,9 +85,12 @@ impl Request for FeedProgressOf {
         Box::pin(async move {
             let dialect = Dialect::of(db)?;
             let sql = format!(
-                "SELECT s.subscription_id, {}, {END} AS end_position, s.next_position, s.protected_at
-                 FROM outbox_subscriptions s WHERE {}",
+                "SELECT s.subscription_id, {}, f.first_position, f.stamp, {} AS server,
+                   f.next_position AS end_position, s.next_position, s.protected_at
+                 FROM (SELECT first_position, next_position, stamp FROM outbox_feed ORDER BY 1 DESC LIMIT 1) f
+                 CROSS JOIN outbox_subscriptions s WHERE {}",
                 Queue::columns(dialect, Route::Feed),
+                dialect.server(),
                 dialect.in_list("s.subscription_id", "$1")
             );
             let statement = dialect.statement(sql, [dialect.list(ids.clone())]);
@@ -89,14 +100,11 @@ impl Request for FeedProgressOf {
     }
 }
 
-/// Returns the relays' queue, and the part of the write-ahead log that Debezium has not confirmed.
-pub(crate) async fn of_publishers(db: &DatabaseConnection) -> Result<[Queue; 2], StoreError> {
-    let unconfirmed = debezium::connector_state(db).await?.map(|state| {
-        // During its snapshot, a connector does not stream, and its slot is ahead of what it has published.
-        let confirmed = state.sender.and(state.confirmed).unwrap_or(0);
-        Queue { lowest: Some(confirmed + 1), highest: Some(state.position) }
-    });
-    let statement =
-        Dialect::of(db)?.statement(format!("SELECT {}", Queue::columns(Dialect::of(db)?, Route::Relay)), []);
-    Ok([autocommit::fetch_one(db, &statement).await?, unconfirmed.unwrap_or_default()])
+/// Returns the relays' queue, and that of Debezium if it is enabled.
+pub(crate) async fn of_publishers(db: &DatabaseConnection) -> Result<Vec<Queue>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut queues: Vec<Queue> = debezium::connector_state(db).await?.iter().map(Queue::of_connector).collect();
+    let statement = dialect.statement(format!("SELECT {}", Queue::columns(dialect, Route::Relay)), []);
+    queues.push(autocommit::fetch_one(db, &statement).await?);
+    Ok(queues)
 }
