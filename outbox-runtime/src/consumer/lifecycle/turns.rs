@@ -37,7 +37,7 @@ use crate::{
         },
         projection::{
             halt::{self, Upkeep},
-            progress::{self, Progress},
+            progress::{self, ProgressRecorder},
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
@@ -701,7 +701,7 @@ impl<'a> Lifecycle<'a> {
                     status.set_state(ConsumerState::Running, &entry);
                     let progress = match &mut progress {
                         Some(progress) => progress,
-                        unopened => unopened.insert(Progress::new(
+                        unopened => unopened.insert(ProgressRecorder::new(
                             self.instance,
                             Logs::open(self.instance, turn, log).await?,
                             turn,

@@ -37,7 +37,7 @@ use crate::{
 const MAX_RESET_TIME: TimeDelta = TimeDelta::hours(1);
 
 /// Records the progress of one live turn.
-pub(crate) struct Progress<'a> {
+pub(crate) struct ProgressRecorder<'a> {
     instance: &'a Instance,
     logs: Logs,
     marks: Marks<DateTime<Utc>>,
@@ -51,7 +51,7 @@ pub(crate) struct Progress<'a> {
     producers: BTreeSet<String>,
 }
 
-impl<'a> Progress<'a> {
+impl<'a> ProgressRecorder<'a> {
     pub(crate) fn new(instance: &'a Instance, logs: Logs, record: &Record) -> Self {
         let received = record.catch_up.measured_at();
         Self { instance, logs, marks: Marks::new(), received, blocked: None, unsent: None, producers: BTreeSet::new() }
