@@ -354,7 +354,7 @@ impl<'a> Watch<'a> {
         }
         (self.on_progress)(&entry.progress(), request.obstacle.as_deref());
         let is_live = record.stage() == Stage::Live;
-        if is_live && !lookup::has_parked(db, name, record.catch_up.finished_at().unwrap_or(entry.now)).await? {
+        if is_live && !lookup::has_parked(db, name, record.catch_up.finished_at().or(Some(entry.now))).await? {
             return Ok(Some(report(db, &self.store, record).await?));
         }
         if entry.is_paused || !(is_live || record.keeps_feed_order()) {

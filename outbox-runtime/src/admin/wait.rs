@@ -282,7 +282,7 @@ impl<'a> Wait<'a> {
                 Goal::Fired => self.after_firing(&entry).await?,
                 Goal::Applied(time) => return Ok(entry.has_applied_until(time)),
                 Goal::Read => self.after_reading(&entry).await?,
-                Goal::Unparked(time) => return Ok(!lookup::has_parked(self.db, &entry.name, time).await?),
+                Goal::Unparked(time) => return Ok(!lookup::has_parked(self.db, &entry.name, Some(time)).await?),
             };
             let Some(next) = next else { return Ok(false) };
             self.goal = next;

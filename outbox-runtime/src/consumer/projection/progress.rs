@@ -23,7 +23,7 @@ use crate::{
     },
     db::{StoreError, batch, pool::is_same_pool},
     store::{
-        inbox::{idle, record::Record, registry::Entry, states::MissingLog},
+        inbox::{idle, lookup, record::Record, registry::Entry, states::MissingLog},
         outbox::subscriptions,
         stats::{
             marks::{MarkOutcome, Marks, TransportState},
@@ -132,14 +132,14 @@ impl<'a> ProgressRecorder<'a> {
 
     /// Returns a time before which every event has been received, and none is parked.
     async fn applied(&mut self) -> Result<Option<DateTime<Utc>>, StoreError> {
-        let Instance { db, store, .. } = self.instance;
+        let Instance { name, db, .. } = self.instance;
         if let Some((_, parked_by)) = self.blocked
-            && store.parked.has_any(db, Some(parked_by)).await?
+            && lookup::has_parked(db, name, Some(parked_by)).await?
         {
             return Ok(None);
         }
         let unblocked = self.blocked.take().map(|(time, _)| time);
-        if !store.parked.has_any(db, None).await? {
+        if !lookup::has_parked(db, name, None).await? {
             return Ok(self.received);
         }
         self.blocked = self.received.zip(Some(now(db).await?));

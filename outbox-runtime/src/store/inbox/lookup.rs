@@ -7,7 +7,7 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::record::Record;
-use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
+use crate::db::{Dialect, FromRow, Params, Row as _, StoreError, autocommit};
 
 #[derive(Debug, FromRow)]
 #[allow(clippy::struct_excessive_bools, reason = "these are the columns of a query")]
@@ -57,15 +57,17 @@ pub(crate) async fn find_all(
     Ok(found)
 }
 
-/// Returns whether the consumer has a parked event that was first parked by `until`.
+/// Returns whether the consumer has a parked event. With `until`, ignores those that were first parked later.
 pub(crate) async fn has_parked(
     db: &DatabaseConnection,
     consumer: &str,
-    until: DateTime<Utc>,
+    until: Option<DateTime<Utc>>,
 ) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT 1 FROM outbox_consumer_parked WHERE consumer_name = $1 AND since <= $2 LIMIT 1";
-    Ok(autocommit::query_one(db, &dialect.statement(sql, [consumer.into(), dialect.timestamp(until)])).await?.is_some())
+    let mut params = Params(vec![consumer.into()]);
+    let filter = params.and("since <=", until.map(|time| dialect.timestamp(time)));
+    let sql = format!("SELECT 1 FROM outbox_consumer_parked WHERE consumer_name = $1 {filter} LIMIT 1");
+    Ok(autocommit::query_one(db, &dialect.statement(sql, params.0)).await?.is_some())
 }
 
 /// Returns whether the consumer has passed an event of this type without applying it. MySQL has no index for this.

@@ -286,18 +286,6 @@ impl ParkedEvents {
         self.first(tx, key, "envelope", &self.lowest_sequence()).await
     }
 
-    /// Returns whether any event is parked. With `until`, ignores those that were first parked later.
-    pub(crate) async fn has_any(
-        &self,
-        db: &DatabaseConnection,
-        until: Option<DateTime<Utc>>,
-    ) -> Result<bool, StoreError> {
-        let filter = if until.is_some() { "AND since <= $2" } else { "" };
-        let sql = format!("SELECT 1 FROM outbox_consumer_parked WHERE consumer_name = $1 {filter} LIMIT 1");
-        let statement = self.scope.statement(sql, until.map(|time| self.scope.dialect().timestamp(time)));
-        Ok(autocommit::query_one(db, &statement).await?.is_some())
-    }
-
     /// Returns the aggregate's parked event that has been due the longest, regardless of its sequence.
     pub(crate) async fn earliest_due(
         &self,
