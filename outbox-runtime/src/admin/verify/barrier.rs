@@ -67,7 +67,8 @@ impl<'a> Barrier<'a> {
         } else {
             // No row shows whether Debezium has published an event, so the barrier does wait for its queue.
             let connector = debezium::connector_state(self.db).await?;
-            self.can_pass = may_drain && connector.as_ref().is_none_or(|state| state.sender.is_some());
+            let can_publish = connector.as_ref().is_none_or(|state| state.sender.is_some());
+            self.can_pass = may_drain && (can_publish || self.marks.has_published_mark());
             let queues: Vec<Queue> = connector.iter().map(Queue::of_connector).collect();
             let drained_at = instances::drained_at(inbox, name).await?;
             TransportState::of_broker(inbox, queues, drained_at).await?

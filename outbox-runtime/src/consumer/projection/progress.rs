@@ -121,7 +121,7 @@ impl<'a> ProgressRecorder<'a> {
             if feed.protected_at.is_some() && feed.protected_at <= obsolete_until {
                 subscriptions::unprotect_log(log, name, obsolete_until).await?;
             }
-            return Ok(Some(TransportState::of_feed(log, feed)));
+            return Ok(Some(TransportState::of_feed(pool_of(log), feed)));
         }
         let mut queues = Vec::new();
         for log in self.logs.by_id().values() {

@@ -83,6 +83,11 @@ impl<T> Marks<T> {
         Self(VecDeque::new())
     }
 
+    /// Returns whether the events of a mark have been published, so that it only needs the reader.
+    pub(crate) fn has_published_mark(&self) -> bool {
+        self.0.iter().any(|mark| mark.end.is_some())
+    }
+
     /// Adds a mark, and checks all marks against `state`. `label` stands for a moment before `state` was read.
     ///
     /// Runs a query only if an earlier mark is outstanding and the end of the feed has changed. Cancel safe.
@@ -169,7 +174,9 @@ mod tests {
         assert_eq!(marks.update(1, &on_broker(None, 1, 1)).await?, Passed(1));
         assert_eq!(marks.update(2, &on_broker(Some((1, 5)), 1, 1)).await?, Pending);
         assert_eq!(marks.update(3, &on_broker(Some((5, 8)), 5, 5)).await?, Pending);
+        assert!(!marks.has_published_mark());
         assert_eq!(marks.update(4, &on_broker(Some((6, 9)), 6, 5)).await?, Pending);
+        assert!(marks.has_published_mark());
         assert_eq!(marks.update(5, &on_broker(Some((9, 12)), 9, 6)).await?, Passed(2));
         assert_eq!(marks.update(6, &on_broker(None, 13, 13)).await?, Passed(6));
         Ok(())
