@@ -8,17 +8,15 @@ use axum::{
 use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, ConsumerHealth, ConsumerProgress, ConsumerState, Schema,
-    unstable::{Finding, InboxPolicy, shell_word},
+    unstable::{Finding, InboxPolicy, ParkedCount, shell_word},
     verify::Verdict,
 };
 use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{
-        badge, duration, empty, event_count, instance_name, message, number, parked_event_url, submit, table, time, url,
-    },
-    page::{Context, PageError, PageResult},
+    html::{badge, duration, empty, event_count, instance_name, message, number, parked_event_url, table, time, url},
+    page::{Context, FOLLOW_SECONDS, PageError, PageResult},
     payload::stored_error,
 };
 
@@ -30,6 +28,29 @@ pub(super) fn state_badge(state: ConsumerState) -> Markup {
         _ => "warning",
     };
     badge(tone, state)
+}
+
+/// Renders a consumer's state. A pause is shown even if its instances report something else.
+pub(super) fn health_badge(consumer: &ConsumerHealth) -> Markup {
+    if let Some(transition) = consumer.transition() {
+        return badge("note", transition);
+    }
+    let has_unreported_pause = consumer.paused_for.is_some() && consumer.state != ConsumerState::Paused;
+    html! { @if has_unreported_pause { (state_badge(ConsumerState::Paused)) " " } (state_badge(consumer.state)) }
+}
+
+/// Renders the number of a consumer's parked events for each cause.
+pub(super) fn parked_badges(parked: &[&ParkedCount]) -> Markup {
+    html! {
+        @if parked.is_empty() { (badge("good", "none")) }
+        @for group in parked {
+            @match &group.reason {
+                Some(reason) => (badge("problem", format_args!("{} {reason}", number(group.events)))),
+                None => (badge("warning", format_args!("{} behind others", number(group.events)))),
+            }
+            " "
+        }
+    }
 }
 
 /// Returns the consumer's first name, and its latest one if it was renamed.
@@ -62,7 +83,7 @@ pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
     html! {
         td { (consumer.kind()) }
         td {
-            (state_badge(consumer.state))
+            (health_badge(consumer))
             @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
             @if let Some(event_id) = halted_at(consumer) {
                 div { a href=(parked_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
@@ -106,7 +127,15 @@ pub(super) async fn show(
             }
         }
     };
+    let counts = admin::unstable::status(&context.db).await?.parked;
+    let parked: Vec<_> = counts.iter().filter(|count| count.consumer == consumer.name).collect();
+    let transition = consumer.transition();
     let body = html! {
+        @if let Some(transition) = transition {
+            p.notice.note role="status" { "The consumer is " (transition) ". Its instances notice within a few seconds." }
+        } @else if let Some(time) = consumer.paused_for {
+            p.notice.warning role="status" { "Paused for " (duration(time)) "." }
+        }
         @if let Some(notice) = consumer.version_notice() { p.muted { (notice) } }
         @if let Some(reason) = &consumer.unbatched_reason {
             p.muted { "This projection does not batch, because " (message(reason)) "." }
@@ -129,19 +158,22 @@ pub(super) async fn show(
                 code { "outbox verify --consumer " (shell_word(&consumer.name)) } "."
             }
         }
-        @if let Some(time) = consumer.paused_for { p.notice.warning { "Paused for " (duration(time)) "." } }
         (table(&SUMMARY, &html! { tr { (summary(consumer)) } }))
         (verification(consumer))
         @if let Some((age, error)) = &consumer.last_error {
             p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
         }
-        p { a href=(url("parked", &[("consumer", consumer.name.as_str())])) { "Show parked events" } }
+        p {
+            "Parked events: " (parked_badges(&parked)) " "
+            a href=(url("parked", &[("consumer", consumer.name.as_str())])) { "Show parked events" }
+        }
         h2 { "Instances" }
         @if consumer.instances.is_empty() { (empty("No instance is running", "Events wait until one starts.")) }
         @else { (table(&["Instance", "State", "Started"], &instances)) }
-        @if context.access.may_repair() { (forms(consumer)) }
+        @if context.access.may_repair() { (forms(&context, consumer)) }
     };
-    Ok(context.page("overview", &format!("Consumer {}", names(consumer)), &body))
+    let refresh = transition.and(Some(FOLLOW_SECONDS));
+    Ok(context.refreshing_page("overview", &format!("Consumer {}", names(consumer)), refresh, &body))
 }
 
 fn verification(consumer: &ConsumerHealth) -> Markup {
@@ -160,7 +192,7 @@ fn verification(consumer: &ConsumerHealth) -> Markup {
     }
 }
 
-fn forms(consumer: &ConsumerHealth) -> Markup {
+fn forms(context: &Context, consumer: &ConsumerHealth) -> Markup {
     let card = |action: &str, label: &str, description: &str, confirmation: Option<&str>| {
         html! {
             form.card method="post" action="consumer" {
@@ -168,7 +200,7 @@ fn forms(consumer: &ConsumerHealth) -> Markup {
                 p.muted { (description) }
                 input type="hidden" name="name" value=(consumer.name);
                 input type="hidden" name="action" value=(action);
-                (submit(label, "", confirmation))
+                (context.form.fields(action, label, confirmation))
             }
         }
     };
@@ -205,19 +237,33 @@ pub(super) struct ControlForm {
 }
 
 pub(super) async fn control(Extension(context): Extension<Context>, Form(form): Form<ControlForm>) -> PageResult {
+    let page = url("consumer", &[("name", form.name.as_str())]);
+    let Err(error) = apply(&context, &form).await else {
+        let next = if matches!(form.action, Action::Remove) { "audit" } else { page.as_str() };
+        return Ok(Redirect::to(next).into_response());
+    };
+    let action = match form.action {
+        Action::Pause => "pause",
+        Action::Resume => "resume",
+        Action::Remove => "remove",
+    };
+    let context = context.reject(error, page, action)?;
+    show(Extension(context), Query(Parameters { name: form.name })).await
+}
+
+async fn apply(context: &Context, form: &ControlForm) -> Result<(), PageError> {
     let ControlForm { name, action, reason, confirm } = form;
-    let is_removing = matches!(action, Action::Remove);
-    let audit = context.audit(&reason, confirm || !is_removing).map_err(PageError::Invalid)?;
+    let audit = context.audit(reason, *confirm || !matches!(action, Action::Remove))?;
     let is_changed = match action {
-        Action::Pause => admin::unstable::pause_consumer(&context.db, &name, audit).await?,
-        Action::Resume => admin::unstable::resume_consumer(&context.db, &name, audit).await?,
+        Action::Pause => admin::unstable::pause_consumer(&context.db, name, audit).await?,
+        Action::Resume => admin::unstable::resume_consumer(&context.db, name, audit).await?,
         Action::Remove => {
-            admin::unstable::remove_consumer(&context.db, &name, InboxPolicy::Keep, audit).await.map(|()| true)?
+            admin::unstable::remove_consumer(&context.db, name, InboxPolicy::Keep, audit).await.map(|()| true)?
         }
     };
-    if !is_changed {
-        return Err(PageError::Conflict("The consumer has been paused or resumed in the meantime.".into()));
+    if is_changed {
+        Ok(())
+    } else {
+        Err(PageError::Conflict("The consumer has been paused or resumed in the meantime.".into()))
     }
-    let target = if is_removing { "audit".to_owned() } else { url("consumer", &[("name", name.as_str())]) };
-    Ok(Redirect::to(&target).into_response())
 }

@@ -155,10 +155,7 @@ pub(super) async fn replay(
     let tone = if problem.is_empty() { "good" } else { "warning" };
     let body = html! {
         p.notice.(tone) role="status" { @if let Some(sent) = sent { "Events sent: " (number(sent)) ". " } (problem) }
-        p {
-            @if problem.is_empty() { a href="parked" { "Back to the parked events" } }
-            @else { a href=(parked_event_url(&consumer, id)) { "Back to the event" } }
-        }
+        p { a href=(parked_event_url(&consumer, id)) { "Back to the event" } }
     };
     Ok(context.page("parked", "Replay", &body))
 }

@@ -6,7 +6,7 @@ use axum::{
     Extension, Form,
     extract::{Query, State},
     http::StatusCode,
-    response::{IntoResponse as _, Response},
+    response::{IntoResponse as _, Redirect, Response},
 };
 use chrono::{DateTime, Utc};
 use maud::{Markup, html};
@@ -20,20 +20,24 @@ use uuid::Uuid;
 
 use super::{
     html::{
-        PAGE_SIZE, empty, event_count, message, number, parked_event_url, short_id, submit, table, target,
+        PAGE_SIZE, badge, empty, event_count, message, number, parked_event_url, short_id, table, target,
         tenant_suffix, time, url,
     },
-    page::{Context, PageError, PageResult},
-    parked::{Outcome, SECTION, describe, describe_gap, is_retryable, reason_badge},
+    outcome::{Outcome, describe_wait},
+    page::{Context, FOLLOW_SECONDS, PageError, PageResult},
+    parked::{SECTION, describe, describe_gap, is_retryable, reason_badge},
     payload::{self, Visibility},
 };
 
+const UNDER_WAY: &str = "under way";
 /// The number of groups shown for each consumer and for the relay.
 const MAX_GROUPS: u32 = 20;
 /// A longer skip continues in the background. Must be shorter than the timeout of a request.
 const SKIP_WAIT: Duration = Duration::from_secs(7);
 /// Long enough for a page to read the [`LastSkip`].
 const LOCK_WAIT: Duration = Duration::from_millis(500);
+/// The seconds between refreshes of the list while it follows a repair. Grouping reads all parked events.
+const REFRESH_SECONDS: u8 = 3;
 
 /// The report of the last skip of a group, unless it skipped every event. Locked for writing during a skip.
 pub(super) type LastSkip = Arc<RwLock<Option<Markup>>>;
@@ -137,23 +141,34 @@ pub(super) async fn list(
         sources.retain(|name| name == consumer);
     }
     let mut sections = Vec::new();
+    let mut is_under_way = false;
     for consumer in &sources {
         let groups = repair::groups(&context.db, target(consumer), &filter, MAX_GROUPS).await?;
         if !groups.is_empty() {
             let listed = repair::search(&context.db, target(consumer), &filter, search.after, PAGE_SIZE).await?;
-            sections.push(section(&context, &search, consumer, &groups, &listed, visibility));
+            let mut cards = Vec::new();
+            for group in &groups {
+                let wait = find_wait(&context, consumer, group).await?;
+                is_under_way |= wait.is_some();
+                cards.push(card(&context, &search, consumer, group, wait, visibility));
+            }
+            sections.push(section(&context, &search, consumer, &cards, &listed, visibility));
         }
     }
-    let last_skip = last_skip.try_read().map_or_else(|_| Some(skip_in_progress()), |report| (*report).clone());
+    // The list omits the events that a relay is retrying.
+    if search.outcome.is_some() && sources.iter().any(String::is_empty) {
+        is_under_way |= admin::unstable::backlog(&context.db).await?.retrying() > 0;
+    }
+    let finished_skip = last_skip.try_read().ok().map(|report| (*report).clone());
+    is_under_way |= finished_skip.is_none();
+    let last_skip = finished_skip.unwrap_or_else(|| Some(skip_in_progress()));
     let body = html! {
         @if let Some(report) = last_skip.filter(|_| !sections.is_empty()) { (report) }
         @if let Some((count, outcome)) = search.repaired.zip(search.outcome) {
-            p.notice.good role="status" {
+            p.notice.note[is_under_way].good[!is_under_way] role="status" {
                 (outcome.describe(&event_count(count))) ". "
-                @if outcome == Outcome::Scheduled {
-                    "Processing resumes within a few seconds. An event that fails again returns to this page. "
-                }
-                a href=(SECTION) { "Refresh" }
+                @if is_under_way { "Repairs are under way. " } @else { "No repair is waiting. " }
+                @if outcome == Outcome::Scheduled { "An event that fails again is listed below." }
             }
         }
         @if search.is_filtered() || !sections.is_empty() { (search.form(&context)) }
@@ -168,14 +183,29 @@ pub(super) async fn list(
         }
         @for section in sections { (section) }
     };
-    Ok(context.page(SECTION, "Parked", &body))
+    // Each refresh of a revealed page would reveal new errors.
+    let refresh = (is_under_way && visibility == Visibility::Redacted).then_some(REFRESH_SECONDS);
+    Ok(context.refreshing_page(SECTION, "Parked", refresh, &body))
+}
+
+/// Describes for whom a group waits, if it has repaired events that were not attempted yet.
+async fn find_wait(context: &Context, consumer: &str, group: &Group) -> Result<Option<&'static str>, PageError> {
+    if !matches!(group.reason, Reason::Failing | Reason::Gap) {
+        return Ok(None);
+    }
+    let mut filter = RepairFilter::default();
+    filter.reason = Some(&group.reason);
+    filter.event_type = Some(&group.event_type);
+    filter.error_group = Some(&group.error_group);
+    let sample = repair::search(&context.db, target(consumer), &filter, None, PAGE_SIZE).await?;
+    if sample.iter().any(repair::is_under_way) { describe_wait(context, consumer).await.map(Some) } else { Ok(None) }
 }
 
 fn section(
     context: &Context,
     search: &Search,
     consumer: &str,
-    groups: &[Group],
+    cards: &[Markup],
     listed: &[ParkedEvent],
     visibility: Visibility,
 ) -> Markup {
@@ -186,9 +216,11 @@ fn section(
                 td { (event.event_type) }
                 td { (event.aggregate_type) " " (event.aggregate_id) (tenant_suffix(&event.sequence_id, &event.aggregate_id)) " #" (event.aggregate_sequence) }
                 td {
-                    (reason_badge(&event.reason)) " "
+                    @let is_under_way = repair::is_under_way(event);
+                    @if is_under_way { (badge("note", UNDER_WAY)) } @else { (reason_badge(&event.reason)) }
+                    " "
                     @if event.reason == Reason::Gap { (describe_gap(event)) }
-                    @else if let Some(error) = event.stored_error.as_ref().filter(|_| context.access.may_reveal()) {
+                    @else if let Some(error) = event.stored_error.as_ref().filter(|_| context.access.may_reveal() && !is_under_way) {
                         samp { (visibility.error(Some(&event.event_type), error).chars().take(200).collect::<String>()) }
                     }
                 }
@@ -198,9 +230,9 @@ fn section(
     };
     html! {
         h2 { @if consumer.is_empty() { "Relay" } @else { "Consumer " (consumer) } }
-        @if context.access.may_reveal() { p { (visibility.link(context, &search.url(consumer, search.after))) } }
-        @for group in groups { (card(context, search, consumer, group, visibility)) }
-        @if groups.len() == MAX_GROUPS as usize {
+        @if visibility == Visibility::Revealed { p { (visibility.link(context, &search.url(consumer, search.after))) } }
+        @for card in cards { (card) }
+        @if cards.len() == MAX_GROUPS as usize {
             p.muted { "These are the " (MAX_GROUPS) " largest groups. Use the filter to find others." }
         }
         @if !listed.is_empty() { (table(&["Event", "Type", "Aggregate", "Cause", "Since"], &rows)) }
@@ -210,7 +242,15 @@ fn section(
     }
 }
 
-fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visibility: Visibility) -> Markup {
+/// Renders a group. `wait` describes a repair that is under way.
+fn card(
+    context: &Context,
+    search: &Search,
+    consumer: &str,
+    group: &Group,
+    wait: Option<&str>,
+    visibility: Visibility,
+) -> Markup {
     let narrowed = Search {
         cause: group.reason.as_str().to_owned(),
         event_type: group.event_type.clone(),
@@ -227,10 +267,21 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
             input type="hidden" name="as_of" value=(group.count.as_of.timestamp_micros());
         }
     };
+    // Its own page keeps the forms, so that an operator can change a repair that waits for a stopped consumer.
+    if let Some(wait) = wait.filter(|_| search.error_group.is_empty()) {
+        return html! {
+            article.card {
+                h3 { (group.event_type) " " (badge("note", UNDER_WAY)) }
+                p { a href=(href) { (event_count(total)) } ". " (wait) }
+            }
+        };
+    }
+    let [retry, skip] = [Action::Retry, Action::Skip].map(|action| action.form_name(&href));
     html! {
         article.card {
             h3 { (group.event_type) " " (reason_badge(&group.reason)) }
             p { a href=(href) { (event_count(total)) } " since " (time(group.since)) ". " (describe(&group.reason)) }
+            @if let Some(wait) = wait { p.notice.note { (wait) } }
             @if let Some(error) = &group.stored_error {
                 p {
                     (payload::event_error(context, &group.event_type, error, visibility))
@@ -238,14 +289,14 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
                 }
             }
             @if context.access.may_repair() && is_retryable(&group.reason) {
-                form.inline method="post" action=(href) { (fields("retry")) (submit(&label("Retry"), "", None)) }
+                form.inline method="post" action=(href) { (fields("retry")) (context.form.fields(&retry, &label("Retry"), None)) }
             }
             @if context.access.may_repair() && group.reason != Reason::Gap {
-                details {
+                details open[context.form.is_rejected(&skip)] {
                     summary { "Skip " (event_count(total)) }
                     form method="post" action=(href) {
                         (fields("skip"))
-                        (submit(&label("Skip"), "", Some("These events will never be processed")))
+                        (context.form.fields(&skip, &label("Skip"), Some("These events will never be processed")))
                     }
                 }
             }
@@ -258,6 +309,13 @@ fn card(context: &Context, search: &Search, consumer: &str, group: &Group, visib
 enum Action {
     Retry,
     Skip,
+}
+
+impl Action {
+    /// Returns the name of its form for the group at `url`.
+    fn form_name(self, url: &str) -> String {
+        format!("{self:?} {url}")
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -278,8 +336,19 @@ pub(super) async fn repair(
     Query(search): Query<Search>,
     Form(form): Form<GroupForm>,
 ) -> PageResult {
-    let audit =
-        context.audit(&form.reason, form.confirm || form.action == Action::Retry).map_err(PageError::Invalid)?;
+    let url = search.url(search.consumer.as_deref().unwrap_or_default(), None);
+    let name = form.action.form_name(&url);
+    let error = match start(context.clone(), Arc::clone(&last_skip), search.clone(), form).await {
+        Ok(response) => return Ok(response),
+        Err(error) => error,
+    };
+    let context = context.reject(error, url, &name)?;
+    list(Extension(context), State(last_skip), Query(search)).await
+}
+
+/// Starts the repair of a group, and waits for it unless it takes too long.
+async fn start(context: Context, last_skip: LastSkip, search: Search, form: GroupForm) -> PageResult {
+    let audit = context.audit(&form.reason, form.confirm || form.action == Action::Retry)?;
     if form.action == Action::Retry {
         let report = apply(&context, &search, &form, audit).await?;
         return Ok(respond(&context, report));
@@ -287,7 +356,8 @@ pub(super) async fn repair(
     // A skip can outlast its request, and with it the limit on concurrent requests.
     let locked = timeout(LOCK_WAIT, last_skip.write_owned()).await;
     let mut last_skip = locked.map_err(|_| PageError::Conflict("Another group is being skipped.".into()))?;
-    let in_progress = (StatusCode::ACCEPTED, context.page(SECTION, "Parked", &skip_in_progress())).into_response();
+    let page = context.refreshing_page(SECTION, "Parked", Some(FOLLOW_SECONDS), &skip_in_progress());
+    let in_progress = (StatusCode::ACCEPTED, page).into_response();
     let actor = audit.actor.to_owned();
     let reason = audit.reason.to_owned();
     let task = tokio::spawn(async move {
@@ -325,7 +395,9 @@ struct Report {
 }
 
 fn respond(context: &Context, Report { outcome, repaired, failures }: Report) -> Response {
-    let Some(failures) = failures else { return outcome.redirect(repaired) };
+    let Some(failures) = failures else {
+        return Redirect::to(&format!("{SECTION}?repaired={repaired}&outcome={}", outcome.as_str())).into_response();
+    };
     context.page(SECTION, "Parked", &html! { (failures) p { a href=(SECTION) { "Back to the parked events" } } })
 }
 

@@ -110,17 +110,6 @@ pub(super) fn message(text: &str) -> Markup {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 0 { (part) } @else { code { (part) } } } }
 }
 
-/// Renders the fields that end every repair form. The checkbox only appears if there is a `confirmation`.
-pub(super) fn submit(label: &str, reason: &str, confirmation: Option<&str>) -> Markup {
-    html! {
-        label { "Reason" input name="reason" value=(reason) required placeholder="Recorded in the audit log"; }
-        @if let Some(confirmation) = confirmation {
-            label.check { input type="checkbox" name="confirm" value="true" required; (confirmation) }
-        }
-        button.danger[confirmation.is_some()] { (label) }
-    }
-}
-
 /// Returns the text that follows the ID of a tenant's aggregate, or an empty one.
 pub(super) fn tenant_suffix(sequence_id: &str, aggregate_id: &str) -> String {
     tenant_of(sequence_id, aggregate_id).map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default()

@@ -1,8 +1,9 @@
 //! A web dashboard that shows parked events and repairs them.
 //!
-//! The pages are rendered on the server, use no JavaScript and load nothing from other hosts. All data comes from the
-//! [`admin`](outbox_runtime::admin) API. Mount the dashboard in a program that links your event types, so that it can
-//! redact, upcast and validate their payloads. Enable the feature for your database: `postgres`, `mysql` or `sqlite`.
+//! The pages are rendered on the server, work without JavaScript and load nothing from other hosts. All data comes from
+//! the [`admin`](outbox_runtime::admin) API. Mount the dashboard in a program that links your event types, so that it
+//! can redact, upcast and validate their payloads. Enable the feature for your database: `postgres`, `mysql` or
+//! `sqlite`.
 //!
 //! ```
 //! use axum::{Router, http::request::Parts};
@@ -35,9 +36,11 @@ mod catalogue;
 mod consumers;
 mod database;
 mod events;
+mod form;
 mod gap;
 mod groups;
 mod html;
+mod outcome;
 mod overview;
 mod page;
 mod parked;

@@ -276,16 +276,7 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
                     td { a href=(url("parked", &[("consumer", name)])) { (name) } }
                     td.muted colspan=(health::SUMMARY.len()) { "Not expected to run" }
                 }
-                td {
-                    @if parked.is_empty() { (badge("good", "none")) }
-                    @for group in &parked {
-                        @match &group.reason {
-                            Some(reason) => (badge("problem", format_args!("{} {reason}", number(group.events)))),
-                            None => (badge("warning", format_args!("{} behind others", number(group.events)))),
-                        }
-                        " "
-                    }
-                }
+                td { (health::parked_badges(&parked)) }
                 td { (parked.iter().map(|group| group.oldest).max().map_or("–".into(), duration)) }
             }
         }

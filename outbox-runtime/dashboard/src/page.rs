@@ -16,9 +16,11 @@ use outbox_runtime::{
     transport::BoxPublisher,
 };
 use sea_orm::DatabaseConnection;
-use serde::Deserialize;
 
-use super::access::Access;
+use super::{
+    access::Access,
+    form::{Field, Rejection, Submission},
+};
 
 const SECTIONS: [(&str, &str); 8] = [
     ("overview", "Overview"),
@@ -32,6 +34,10 @@ const SECTIONS: [(&str, &str); 8] = [
 ];
 
 const MAX_ERROR_CHARS: usize = 2_000;
+/// The seconds between refreshes of a page that follows an action.
+pub(super) const FOLLOW_SECONDS: u8 = 1;
+/// The seconds between refreshes during an outage.
+const OUTAGE_SECONDS: u8 = 15;
 
 pub(super) type PageResult = Result<Response, PageError>;
 
@@ -43,6 +49,9 @@ pub(super) struct Context {
     pub(super) database: Option<String>,
     pub(super) access: Access,
     pub(super) publisher: Option<BoxPublisher>,
+    /// The relative URL of the page.
+    pub(super) url: String,
+    pub(super) form: Submission,
 }
 
 impl Context {
@@ -51,7 +60,7 @@ impl Context {
         self.refreshing_page(section, title, None, content)
     }
 
-    /// Renders a page that reloads itself after `seconds`, if given.
+    /// Renders a page that refreshes itself every `seconds`, if given.
     pub(super) fn refreshing_page(
         &self,
         section: &str,
@@ -59,7 +68,11 @@ impl Context {
         seconds: Option<u8>,
         content: &Markup,
     ) -> Response {
-        layout(Some(self), section, title, seconds, content).into_response()
+        if self.form.rejection.is_none() {
+            return layout(Some(self), section, title, seconds, content).into_response();
+        }
+        let content = html! { (self.form.unless_shown(content)) (content) };
+        (StatusCode::UNPROCESSABLE_ENTITY, layout(Some(self), section, title, None, &content)).into_response()
     }
 
     pub(super) async fn has(&self, schema: Schema) -> Result<bool, StoreError> {
@@ -74,15 +87,28 @@ impl Context {
     }
 
     /// Returns the audit entry for a form, or the problem with the form.
-    pub(super) fn audit<'a>(&'a self, reason: &'a str, is_confirmed: bool) -> Result<Audit<'a>, String> {
+    pub(super) fn audit<'a>(&'a self, reason: &'a str, is_confirmed: bool) -> Result<Audit<'a>, PageError> {
         let audit = Audit::new(self.access.user().unwrap_or_default(), reason.trim());
         if audit.validate().is_err() {
-            Err("Enter a reason for the audit log.".into())
+            Err(PageError::Field(Field::Reason, "Enter a reason for the audit log.".into()))
         } else if is_confirmed {
             Ok(audit)
         } else {
-            Err("Select the checkbox to confirm this repair.".into())
+            Err(PageError::Field(Field::Confirmation, "Select the checkbox to confirm this repair.".into()))
         }
+    }
+
+    /// Returns the context in which the page at `url` shows `error` in its form named `form`. Fails with `error` unless
+    /// that is a problem with the form.
+    pub(super) fn reject(mut self, error: PageError, url: String, form: &str) -> Result<Self, PageError> {
+        let (field, problem) = match error {
+            PageError::Field(field, problem) => (field, problem),
+            PageError::Invalid(problem) => (Field::Button, problem),
+            other => return Err(other),
+        };
+        self.url = url;
+        self.form.rejection = Some(Rejection { form: form.to_owned(), field, problem });
+        Ok(self)
     }
 }
 
@@ -111,41 +137,31 @@ pub(super) fn document(title: &str, refresh: Option<u8>, navigation: &Markup, co
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                @if let Some(seconds) = refresh { meta http-equiv="refresh" content=(seconds); }
                 title { (title) " · outbox" }
                 link rel="stylesheet" href="style.css";
+                @if refresh.is_some() { script type="module" src="refresh.js" {} }
             }
             body {
                 a.skip href="#content" { "Skip to content" }
                 header { a.brand href="overview" { "outbox" } (navigation) }
-                main #content { h1 { (title) } (content) }
+                @if refresh.is_some() {
+                    noscript { p.notice.note { "Without JavaScript, reload this page to update it." } }
+                    div aria-live="polite" {
+                        p.notice.warning #stale hidden { "This page is out of date, because it could not be refreshed." }
+                        div #announcement {}
+                    }
+                }
+                main #content tabindex="-1" data-refresh=[refresh] { h1 { (title) } (content) }
             }
         }
     };
     Html(markup.into_string())
 }
 
-/// The fields of any form into which an operator types.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Input {
-    reason: String,
-    payload: String,
-}
-
-impl Input {
-    /// Adds the input to an error page, so that the operator does not have to enter it again.
-    pub(super) fn keep(&self, response: Response) -> Response {
-        let is_empty = self.reason.is_empty() && self.payload.is_empty();
-        let Some(error) = response.extensions().get::<PageError>().filter(|_| !is_empty) else { return response };
-        error.with_content(&html! {
-            div.card {
-                h3 { "Your input" }
-                @if !self.payload.is_empty() { label { "Payload" textarea rows="10" readonly { (self.payload) } } }
-                label { "Reason" input value=(self.reason) readonly; }
-            }
-        })
-    }
+/// Adds a form's input to `response` if that is an error page, so that the operator does not have to enter it again.
+pub(super) fn keep_input(form: &Submission, response: Response) -> Response {
+    let Some(error) = response.extensions().get::<PageError>() else { return response };
+    error.with_content(None, &form.copy())
 }
 
 #[derive(Clone, Debug)]
@@ -155,6 +171,8 @@ pub(super) enum PageError {
     /// The form was based on an outdated page.
     Conflict(String),
     Invalid(String),
+    /// The input in one field of a form is invalid.
+    Field(Field, String),
     Unavailable(String),
 }
 
@@ -165,7 +183,7 @@ impl PageError {
     }
 
     /// Renders the error, followed by `content`.
-    fn with_content(&self, content: &Markup) -> Response {
+    fn with_content(&self, refresh: Option<u8>, content: &Markup) -> Response {
         let (status, title, message, advice) = match self {
             Self::Forbidden(message) => (StatusCode::FORBIDDEN, "Not allowed", *message, "Nothing was changed."),
             Self::NotFound(message) => (StatusCode::NOT_FOUND, "Not found", &**message, ""),
@@ -173,14 +191,16 @@ impl PageError {
                 let advice = "This request changed nothing. The audit log shows whether the repair was already made.";
                 (StatusCode::CONFLICT, "The page was out of date", &**message, advice)
             }
-            Self::Invalid(message) => (StatusCode::UNPROCESSABLE_ENTITY, "Invalid request", &**message, ""),
+            Self::Invalid(message) | Self::Field(_, message) => {
+                (StatusCode::UNPROCESSABLE_ENTITY, "Invalid request", &**message, "")
+            }
             Self::Unavailable(message) => {
                 let advice = "The server's log has the details. If you submitted a repair, check the audit log.";
                 (StatusCode::SERVICE_UNAVAILABLE, "The database is unavailable", &**message, advice)
             }
         };
         let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } (content) };
-        (status, layout(None, "", title, None, &content)).into_response()
+        (status, layout(None, "", title, refresh, &content)).into_response()
     }
 }
 
@@ -219,8 +239,9 @@ impl From<AdminError> for PageError {
 
 impl IntoResponse for PageError {
     fn into_response(self) -> Response {
-        let mut response = self.with_content(&html! {});
-        // For `Input::keep`.
+        let refresh = matches!(self, Self::Unavailable(_)).then_some(OUTAGE_SECONDS);
+        let mut response = self.with_content(refresh, &html! {});
+        // For `keep_input`.
         response.extensions_mut().insert(self);
         response
     }

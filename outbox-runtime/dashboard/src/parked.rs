@@ -3,8 +3,7 @@
 use axum::{
     Extension, Form,
     extract::Query,
-    http::StatusCode,
-    response::{IntoResponse as _, Redirect, Response},
+    response::{IntoResponse as _, Redirect},
 };
 use maud::{Markup, html};
 use outbox_runtime::{
@@ -21,9 +20,11 @@ use uuid::Uuid;
 
 use super::{
     consumers,
+    form::Field,
     gap::Gap,
-    html::{badge, event_url, message, parked_event_url, submit, target, tenant_suffix, time},
-    page::{Context, PageError, PageResult},
+    html::{badge, event_url, message, parked_event_url, target, tenant_suffix, time},
+    outcome::{self, Outcome},
+    page::{Context, FOLLOW_SECONDS, PageError, PageResult},
     payload::{self, Visibility},
     trail,
 };
@@ -75,37 +76,6 @@ fn explanation(context: &Context, event: &ParkedEvent, envelope: Option<&Envelop
     }
 }
 
-/// The effect of a repair, which the next page reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Outcome {
-    Scheduled,
-    Skipped,
-    Discarded,
-    GapAccepted,
-}
-
-impl Outcome {
-    pub(super) fn describe(self, events: &str) -> String {
-        match self {
-            Self::Scheduled => format!("Scheduled {events} for retry"),
-            Self::Skipped => format!("Skipped {events}"),
-            Self::Discarded => format!("Discarded {events}"),
-            Self::GapAccepted => format!("Accepted the gap before {events}"),
-        }
-    }
-
-    pub(super) fn redirect(self, repaired: u64) -> Response {
-        let outcome = match self {
-            Self::Scheduled => "scheduled",
-            Self::Skipped => "skipped",
-            Self::Discarded => "discarded",
-            Self::GapAccepted => "gap_accepted",
-        };
-        Redirect::to(&format!("{SECTION}?repaired={repaired}&outcome={outcome}")).into_response()
-    }
-}
-
 #[derive(Debug, Deserialize)]
 pub(super) struct Selection {
     #[serde(default)]
@@ -113,17 +83,23 @@ pub(super) struct Selection {
     id: Uuid,
     #[serde(default)]
     reveal: bool,
+    /// Shows the event and its forms although a repair is under way.
+    #[serde(default)]
+    again: bool,
+    outcome: Option<Outcome>,
 }
 
 pub(super) async fn show(Extension(context): Extension<Context>, Query(selection): Query<Selection>) -> PageResult {
-    let Selection { consumer, id, reveal } = &selection;
+    let Selection { consumer, id, reveal, again, outcome } = &selection;
     let visibility = Visibility::new(&context, *reveal, id)?;
     context.require(target(consumer)).await?;
     let Some(event) = repair::find(&context.db, target(consumer), *id).await? else {
-        let message = format!("Event {id} cannot be repaired. It was processed, or is parked behind an earlier event.");
-        return Err(PageError::NotFound(message));
+        return outcome::result(&context, consumer, *id, *outcome).await;
     };
-    render(&context, consumer, &event, visibility, None).await
+    if repair::is_under_way(&event) && !*again && !*reveal {
+        return outcome::under_way(&context, consumer, *id, *outcome).await;
+    }
+    render(&context, consumer, &event, visibility, *outcome).await
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -134,6 +110,19 @@ enum Action {
     Skip,
     AcceptGap,
     Discard,
+}
+
+impl Action {
+    /// Returns the name of its form.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Retry => "retry",
+            Self::Replace => "replace",
+            Self::Skip => "skip",
+            Self::AcceptGap => "accept_gap",
+            Self::Discard => "discard",
+        }
+    }
 }
 
 #[derive(Deserialize)]
@@ -151,48 +140,43 @@ pub(super) struct RepairForm {
 }
 
 pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): Form<RepairForm>) -> PageResult {
-    apply(&context, &form).await
+    let target = target(&form.consumer);
+    let visibility = Visibility::new(&context, form.action == Action::Replace, form.id)?;
+    context.require(target).await?;
+    let current = repair::find(&context.db, target, form.id).await?.filter(|event| event.revision == form.revision);
+    let event = current.ok_or_else(|| AdminError::changed(form.id))?;
+    let url = parked_event_url(&form.consumer, form.id);
+    let result = apply(&context, &form, &event).await;
+    match result {
+        Ok(outcome) => Ok(Redirect::to(&format!("{url}&outcome={}", outcome.as_str())).into_response()),
+        Err(error) => {
+            let context = context.reject(error, url, form.action.as_str())?;
+            render(&context, &form.consumer, &event, visibility, None).await
+        }
+    }
 }
 
-async fn apply(context: &Context, form: &RepairForm) -> PageResult {
+async fn apply(context: &Context, form: &RepairForm, event: &ParkedEvent) -> Result<Outcome, PageError> {
     let db = &context.db;
     let target = target(&form.consumer);
-    let visibility = Visibility::new(context, form.action == Action::Replace, form.id)?;
-    context.require(target).await?;
-    let current = repair::find(db, target, form.id).await?.filter(|event| event.revision == form.revision);
-    let event = current.ok_or_else(|| AdminError::changed(form.id))?;
-    let envelope = if form.action == Action::Replace { repair::envelope(db, target, form.id).await? } else { None };
-    let request = context.audit(&form.reason, form.confirm || form.action == Action::Retry).and_then(|audit| {
-        let change = match form.action {
-            Action::Retry => Change::Retry,
-            Action::Replace => Change::Replace(replacement(&event, envelope.as_ref(), &form.payload)?),
-            Action::Skip => Change::Skip,
-            Action::AcceptGap => Change::AcceptGap,
-            Action::Discard => Change::Discard,
-        };
-        Ok((change, audit))
-    });
-    let result = match request {
-        Ok((change, audit)) => EventRepair::new(target, form.id, change)
-            .expect_revision(form.revision)
-            .apply(db, audit)
-            .await
-            .map_err(PageError::from),
-        Err(problem) => Err(PageError::Invalid(problem)),
-    };
-    let outcome = match form.action {
-        Action::Retry | Action::Replace => Outcome::Scheduled,
-        Action::Skip => Outcome::Skipped,
-        Action::AcceptGap => Outcome::GapAccepted,
-        Action::Discard => Outcome::Discarded,
-    };
-    match result {
-        Ok(()) => Ok(outcome.redirect(1)),
-        Err(PageError::Invalid(problem)) => {
-            let page = render(context, &form.consumer, &event, visibility, Some((form, &problem))).await?;
-            Ok((StatusCode::UNPROCESSABLE_ENTITY, page).into_response())
+    let audit = context.audit(&form.reason, form.confirm || form.action == Action::Retry)?;
+    let (change, outcome) = match form.action {
+        Action::Retry => (Change::Retry, Outcome::Scheduled),
+        Action::Replace => {
+            let envelope = repair::envelope(db, target, form.id).await?;
+            let payload = replacement(event, envelope.as_ref(), &form.payload);
+            (Change::Replace(payload.map_err(|problem| PageError::Field(Field::Payload, problem))?), Outcome::Scheduled)
         }
-        Err(error) => Err(error),
+        Action::Skip => (Change::Skip, Outcome::Skipped),
+        Action::AcceptGap => (Change::AcceptGap, Outcome::GapAccepted),
+        Action::Discard => (Change::Discard, Outcome::Discarded),
+    };
+    match EventRepair::new(target, form.id, change).expect_revision(form.revision).apply(db, audit).await {
+        Ok(()) => Ok(outcome),
+        Err(AdminError::Invalid(problem)) if form.action == Action::Replace => {
+            Err(PageError::Field(Field::Payload, problem))
+        }
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -217,13 +201,13 @@ fn replacement(event: &ParkedEvent, envelope: Option<&Envelope>, text: &str) -> 
     Replacement::from_json(&envelope.event_type, version, &payload).map_err(|error| error.to_string())
 }
 
-/// Renders a parked event. `rejected` is a submitted form, whose input is kept, and the problem with it.
+/// Renders a parked event. `outcome` is the repair after which it is still parked.
 async fn render(
     context: &Context,
     consumer: &str,
     event: &ParkedEvent,
     visibility: Visibility,
-    rejected: Option<(&RepairForm, &str)>,
+    outcome: Option<Outcome>,
 ) -> PageResult {
     let id = event.event_id;
     let (blocked, attempts) = if consumer.is_empty() {
@@ -238,7 +222,8 @@ async fn render(
     let envelope = envelope.as_ref();
     let gap = if context.access.may_repair() { Gap::find(context, consumer, event, envelope).await? } else { None };
     let body = html! {
-        @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
+        @if repair::is_under_way(event) { (outcome::notice("note", outcome, "The repair is under way.")) }
+        @else if outcome.is_some() { (outcome::notice("warning", outcome, "The event is still parked, for the cause below.")) }
         dl {
             dt { "ID" } dd { code { (id) } }
             dt { "Parked in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
@@ -264,10 +249,13 @@ async fn render(
         @if context.access.may_repair() {
             h2 { "Repair" }
             @if let Some(gap) = &gap { (gap.card()) }
-            (forms(context, consumer, event, envelope, visibility, rejected.map(|(form, _)| form)))
+            (forms(context, consumer, event, envelope, visibility))
         }
     };
-    Ok(context.page(SECTION, if event.event_type.is_empty() { "Unreadable event" } else { &event.event_type }, &body))
+    let title = if event.event_type.is_empty() { "Unreadable event" } else { event.event_type.as_str() };
+    // Each refresh of a revealed page would reveal new errors.
+    let is_followed = outcome.is_some() && visibility == Visibility::Redacted && event.reason != Reason::Quarantined;
+    Ok(context.refreshing_page(SECTION, title, is_followed.then_some(FOLLOW_SECONDS), &body))
 }
 
 fn forms(
@@ -276,10 +264,9 @@ fn forms(
     event: &ParkedEvent,
     envelope: Option<&Envelope>,
     visibility: Visibility,
-    input: Option<&RepairForm>,
 ) -> Markup {
-    let input = |action| input.filter(|form| form.action == action);
-    let form = |action, name: &str, title: &str, fields: Markup, confirmation| {
+    let form = |action: Action, title: &str, fields: Markup, confirmation: Option<&str>| {
+        let name = action.as_str();
         html! {
             form.card id=(name) method="post" action="repair" {
                 h3 { (title) }
@@ -288,7 +275,7 @@ fn forms(
                 input type="hidden" name="revision" value=(event.revision);
                 input type="hidden" name="action" value=(name);
                 (fields)
-                (submit(title, input(action).map_or("", |form| &form.reason), confirmation))
+                (context.form.fields(name, title, confirmation))
             }
         }
     };
@@ -297,15 +284,14 @@ fn forms(
     let is_too_large = envelope.is_some_and(|envelope| unparsed(&envelope.payload).is_some());
     let editable = envelope.and_then(|envelope| Some((editable_version(event, envelope)?, &envelope.payload)));
     let editor = editable.filter(|_| visibility == Visibility::Revealed && !is_too_large).map(|(version, stored)| {
-        let text = input(Action::Replace).map_or_else(|| format!("{stored:#}"), |form| form.payload.clone());
-        html! { label { "Payload, version " (version) textarea name="payload" rows="10" spellcheck="false" required { (text) } } }
+        context.form.editor(Action::Replace.as_str(), &format!("Payload, version {version}"), &format!("{stored:#}"))
     });
     html! {
         div.columns {
             @if is_retryable(&event.reason) {
-                (form(Action::Retry, "retry", "Retry", help("Resets the attempts and processes the event unchanged."), None))
+                (form(Action::Retry, "Retry", help("Resets the attempts and processes the event unchanged."), None))
                 @if let Some(editor) = editor {
-                    (form(Action::Replace, "replace", "Replace payload", editor, Some("Process this payload instead of the original")))
+                    (form(Action::Replace, "Replace payload", editor, Some("Process this payload instead of the original")))
                 } @else {
                     div.card {
                         h3 { "Replace payload" }
@@ -326,13 +312,13 @@ fn forms(
             }
             @if missing > 0 {
                 @let text = help(&format!("Applies this event without the missing ones. Events given up: {missing}."));
-                (form(Action::AcceptGap, "accept_gap", "Accept gap", text, Some("The missing events will never be applied")))
+                (form(Action::AcceptGap, "Accept gap", text, Some("The missing events will never be applied")))
                 @let text = help("Removes a message whose sequence is wrong. The consumer's position does not change. A projection's rebuild repeats skips, but not discards.");
-                (form(Action::Discard, "discard", "Discard", text, Some("This event will never be processed")))
+                (form(Action::Discard, "Discard", text, Some("This event will never be processed")))
             }
             @if event.reason != Reason::Gap {
                 @let text = help("Replaces the event with a marker, so that any events behind it can proceed.");
-                (form(Action::Skip, "skip", "Skip", text, Some("This event will never be processed")))
+                (form(Action::Skip, "Skip", text, Some("This event will never be processed")))
             }
         }
     }

@@ -122,7 +122,27 @@ pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
 
 /// Renders the [`stored_error`] of an event. If it may quote redacted fields, it must be revealed like the payload.
 pub(super) fn event_error(context: &Context, event_type: &str, error: &StoredError, visibility: Visibility) -> Markup {
-    stored_error(context, &visibility.error(Some(event_type), error))
+    revealable_error(context, Some(event_type), error, visibility)
+}
+
+/// Renders a [`stored_error`], followed by the link that reveals it if it is redacted.
+fn revealable_error(
+    context: &Context,
+    event_type: Option<&str>,
+    error: &StoredError,
+    visibility: Visibility,
+) -> Markup {
+    let shown = visibility.error(event_type, error);
+    let url = context.url.as_str();
+    let (path, query) = url.split_once('?').unwrap_or((url, ""));
+    let others = query.split('&').filter(|pair| !pair.is_empty() && !pair.starts_with("reveal="));
+    let parameters: Vec<_> = others.chain(["reveal=true"]).collect();
+    html! {
+        (stored_error(context, &shown))
+        @if context.access.may_reveal() && shown != error.text() {
+            " " a href={ (path) "?" (parameters.join("&")) } { "Reveal the error" }
+        }
+    }
 }
 
 /// Renders why a saga is stuck. Only the library's own explanation is shown without being revealed.
@@ -130,15 +150,15 @@ pub(super) fn stuck_reason(context: &Context, reason: &StoredError, visibility: 
     if reason.redacted(None) == reason.text() {
         message(reason.text())
     } else {
-        stored_error(context, &visibility.error(None, reason))
+        revealable_error(context, None, reason, visibility)
     }
 }
 
 /// Renders the condition that a check has found. Any error that it quotes is a [`stored_error`] that must be revealed.
 pub(super) fn condition(context: &Context, finding: &Finding, visibility: Visibility) -> Markup {
     let (own, quoted) = finding.split_error();
-    let shown = visibility.error(None, &StoredError::without_kind(quoted));
-    html! { (message(own)) @if !quoted.is_empty() { (stored_error(context, &shown)) } }
+    let error = StoredError::without_kind(quoted);
+    html! { (message(own)) @if !quoted.is_empty() { (revealable_error(context, None, &error, visibility)) } }
 }
 
 pub(super) fn json(value: &Value) -> Markup {

@@ -18,8 +18,8 @@ use outbox_runtime::{
 use serde::Deserialize;
 
 use super::{
-    html::{PAGE_SIZE, badge, empty, message, submit, table, time, url},
-    page::{Context, PageError, PageResult},
+    html::{PAGE_SIZE, badge, empty, message, table, time, url},
+    page::{Context, FOLLOW_SECONDS, PageError, PageResult},
     payload::{self, Visibility},
 };
 
@@ -205,13 +205,15 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
                         p.muted { (effect) }
                         input type="hidden" name="version" value=(version(&instance));
                         input type="hidden" name="repair" value=(repair);
-                        (submit(title, "", *confirmation))
+                        (context.form.fields(&repair.to_string(), title, *confirmation))
                     }
                 }
             }
         }
     };
-    Ok(context.page("sagas", &format!("{name} {key}"), &body))
+    // Each refresh of a revealed page would reveal it again.
+    let refresh = (progress.requested_repair().is_some() && !*reveal).then_some(FOLLOW_SECONDS);
+    Ok(context.refreshing_page("sagas", &format!("{name} {key}"), refresh, &body))
 }
 
 #[derive(Debug, Deserialize)]
@@ -229,13 +231,19 @@ pub(super) async fn repair(
     Query(Selection { name, key, .. }): Query<Selection>,
     Form(form): Form<RepairForm>,
 ) -> PageResult {
-    let audit =
-        context.audit(&form.reason, form.confirm || form.repair == Repair::Retry).map_err(PageError::Invalid)?;
-    let instance = find(&context, &name, &key).await?;
+    let page = saga_url(&name, &key);
+    let Err(error) = apply(&context, &name, &key, &form).await else { return Ok(Redirect::to(&page).into_response()) };
+    let context = context.reject(error, page, &form.repair.to_string())?;
+    show(Extension(context), Query(Selection { name, key, reveal: false })).await
+}
+
+async fn apply(context: &Context, name: &str, key: &str, form: &RepairForm) -> Result<(), PageError> {
+    let audit = context.audit(&form.reason, form.confirm || form.repair == Repair::Retry)?;
+    let instance = find(context, name, key).await?;
     if version(&instance) != form.version {
         let message = format!("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again");
         return Err(PageError::Conflict(message));
     }
     sagas::repair(&context.db, &instance, form.repair, audit).await?;
-    Ok(Redirect::to(&saga_url(&name, &key)).into_response())
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Routing, and the checks and limits that apply to every request.
 //!
-//! The dashboard is a client of `admin`. It renders plain forms on the server, so it has no scripts or build step.
+//! The dashboard is a client of `admin`. It renders plain forms on the server, so it has no build step.
 //! Searches examine a bounded number of rows, because another index would slow every save. Each request runs in its own
 //! task, so that a disconnect cannot cancel a repair.
 
@@ -28,8 +28,10 @@ use super::{
     access::Access,
     audit, catalogue, consumers,
     database::{Database, TIMEOUT},
-    events, gap, groups, overview,
-    page::{Context, Input, PageError},
+    events,
+    form::Submission,
+    gap, groups, overview,
+    page::{Context, PageError, keep_input},
     parked, sagas,
     shards::{self, Shards},
     subscriptions, timers,
@@ -41,7 +43,8 @@ const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
     (
         header::CONTENT_SECURITY_POLICY,
-        "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+        "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; \
+         frame-ancestors 'none'; base-uri 'none'",
     ),
     (header::REFERRER_POLICY, "same-origin"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -178,7 +181,8 @@ impl LocalServer {
 
 fn with_static_routes<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {
     let stylesheet = ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("style.css"));
-    router.route("/", get(index)).route("/style.css", get(stylesheet))
+    let script = ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("refresh.js"));
+    router.route("/", get(index)).route("/style.css", get(stylesheet)).route("/refresh.js", get(script))
 }
 
 /// Redirects to a URL from which relative links work, whether or not the prefix ends with a slash.
@@ -201,9 +205,6 @@ async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: N
         parts.extensions.insert(access);
         next.run(Request::from_parts(parts, body)).await
     };
-    if is_safe && response.status() == StatusCode::SERVICE_UNAVAILABLE {
-        response.headers_mut().insert(header::REFRESH, HeaderValue::from_static("15"));
-    }
     response.headers_mut().extend(SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
     response
 }
@@ -226,16 +227,17 @@ async fn limit(
     }
     let name = database.name().map(str::to_owned);
     let db = database.connection();
-    parts.extensions.insert(Context { db: db.clone(), database: name, access, publisher });
-    let form = Request::from_parts(parts.clone(), Body::from(body.clone()));
-    let input = Form::<Input>::from_request(form, &()).await.ok().filter(|_| !parts.method.is_safe());
+    let is_safe = parts.method.is_safe();
+    let submitted = Request::from_parts(parts.clone(), Body::from(body.clone()));
+    let input = Form::<Submission>::from_request(submitted, &()).await.ok().filter(|_| !is_safe);
+    let form = input.map(|Form(form)| form).unwrap_or_default();
+    let url = parts.uri.path_and_query().map_or("", |url| url.as_str().trim_start_matches('/')).to_owned();
+    parts.extensions.insert(Context { db: db.clone(), database: name, access, publisher, url, form: form.clone() });
     let handled = timeout(TIMEOUT, async {
         let permit = database.permits().acquire_owned().await;
         let task = tokio::spawn(async move {
             let _permit = permit;
-            if !parts.method.is_safe()
-                && let Err(error) = check_revisions(&db).await
-            {
+            if !is_safe && let Err(error) = check_revisions(&db).await {
                 return PageError::from(error).into_response();
             }
             next.run(Request::from_parts(parts, Body::from(body))).await
@@ -245,7 +247,7 @@ async fn limit(
     let response = handled.await.unwrap_or_else(|_| {
         PageError::Unavailable(format!("the request did not finish within {TIMEOUT:?}")).into_response()
     });
-    Ok(input.map(|Form(input)| input).unwrap_or_default().keep(response))
+    Ok(if is_safe { response } else { keep_input(&form, response) })
 }
 
 /// Fails if this build must not write to the database's tables. A dashboard has no startup at which to check that.

@@ -10,8 +10,8 @@ use serde::Deserialize;
 
 use super::{
     consumers,
-    html::{badge, duration, empty, number, submit, table},
-    page::{Context, PageError, PageResult},
+    html::{badge, duration, empty, number, table},
+    page::{Context, FOLLOW_SECONDS, PageError, PageResult},
 };
 
 pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
@@ -33,6 +33,10 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
             _ => is_switching.then_some(ConsumerState::Waiting),
         }
     };
+    // A subscription does not record a pause or a stall, so the consumer's own state is more accurate.
+    let reported = |name: &str, instances: u64| {
+        health(name).filter(|found| found.paused_for.is_some() || (instances > 0 && !found.instances.is_empty()))
+    };
     let stopped: Vec<_> = subscriptions
         .iter()
         .filter(|found| found.instances == 0 && unconnected_state(&found.consumer).is_none())
@@ -47,12 +51,16 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                     }
                 }
                 td {
-                    @if let Some(state) = unconnected_state(&subscription.consumer) { (consumers::state_badge(state)) }
+                    @if let Some(consumer) = reported(&subscription.consumer, subscription.instances) {
+                        (consumers::health_badge(consumer))
+                    }
+                    @else if let Some(state) = unconnected_state(&subscription.consumer) { (consumers::state_badge(state)) }
                     @else if subscription.instances == 0 && has_switched(&subscription.consumer) {
                         (badge("warning", "switched to a broker"))
                     }
                     @else if subscription.instances == 0 { (badge("warning", "stopped")) }
-                    @else { (badge("good", "running")) }
+                    // The inbox is in another database, or has no heartbeat yet.
+                    @else { (badge("note", "connected")) }
                 }
                 td { (subscription.instances) }
                 td { (number(subscription.backlog)) }
@@ -71,13 +79,14 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                         h3 { (subscription.consumer) }
                         p.muted { "Discards its backlog. If the consumer starts again, it reads those events from the log." }
                         input type="hidden" name="consumer" value=(subscription.consumer);
-                        (submit("Remove", "", Some("This consumer no longer needs these events")))
+                        (context.form.fields(&subscription.consumer, "Remove", Some("This consumer no longer needs these events")))
                     }
                 }
             }
         }
     };
-    Ok(context.page("subscriptions", "Subscriptions", &body))
+    let refresh = all.iter().any(|consumer| consumer.transition().is_some()).then_some(FOLLOW_SECONDS);
+    Ok(context.refreshing_page("subscriptions", "Subscriptions", refresh, &body))
 }
 
 #[derive(Debug, Deserialize)]
@@ -90,7 +99,13 @@ pub(super) struct RemoveForm {
 }
 
 pub(super) async fn remove(Extension(context): Extension<Context>, Form(form): Form<RemoveForm>) -> PageResult {
-    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
+    let Err(error) = apply(&context, &form).await else { return Ok(Redirect::to("subscriptions").into_response()) };
+    let context = context.reject(error, "subscriptions".to_owned(), &form.consumer)?;
+    list(Extension(context)).await
+}
+
+async fn apply(context: &Context, form: &RemoveForm) -> Result<(), PageError> {
+    let audit = context.audit(&form.reason, form.confirm)?;
     admin::unstable::unsubscribe(&context.db, &form.consumer, audit).await?;
-    Ok(Redirect::to("subscriptions").into_response())
+    Ok(())
 }

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, message, submit, table, time, url},
+    html::{PAGE_SIZE, empty, message, table, time, url},
     page::{Context, PageError, PageResult},
 };
 
@@ -91,7 +91,7 @@ pub(super) async fn show(
                 h2 { (title) }
                 input type="hidden" name="id" value=(id);
                 input type="hidden" name="action" value=(action);
-                (submit(title, "", Some(confirmation)))
+                (context.form.fields(action, title, Some(confirmation)))
             }
         }
     };
@@ -125,11 +125,21 @@ pub(super) struct ChangeForm {
 }
 
 pub(super) async fn change(Extension(context): Extension<Context>, Form(form): Form<ChangeForm>) -> PageResult {
-    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
+    let Err(error) = apply(&context, &form).await else { return Ok(Redirect::to("audit").into_response()) };
+    let action = match form.action {
+        Action::Cancel => "cancel",
+        Action::Fire => "fire",
+    };
+    let context = context.reject(error, url("timer", &[("id", &form.id.to_string())]), action)?;
+    show(Extension(context), Query(Selection { id: form.id })).await
+}
+
+async fn apply(context: &Context, form: &ChangeForm) -> Result<(), PageError> {
+    let audit = context.audit(&form.reason, form.confirm)?;
     context.require(Target::Outbox).await?;
     match form.action {
         Action::Cancel => timers::cancel(&context.db, form.id, audit).await?,
         Action::Fire => timers::fire(&context.db, form.id, audit).await?,
     }
-    Ok(Redirect::to("audit").into_response())
+    Ok(())
 }

@@ -111,6 +111,18 @@ pub async fn find(
     Ok(row)
 }
 
+/// Returns whether `event` is due and has not been attempted since its repair. Its error is then the one from before.
+#[doc(hidden)]
+pub fn is_under_way(event: &ParkedEvent) -> bool {
+    match event.reason {
+        Reason::Failing => event.attempts == 0,
+        Reason::Gap => event.missing_events() == 0,
+        // A relay counts no attempts while the broker is unavailable.
+        Reason::Rejected | Reason::ReplacementRejected => event.attempts == 0 && event.revision > 0,
+        _ => false,
+    }
+}
+
 /// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
 ///
 /// Returns `None` if the event is not parked with a [`Reason`], is missing from the log or is corrupt. A very large

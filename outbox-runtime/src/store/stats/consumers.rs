@@ -101,6 +101,16 @@ impl ConsumerHealth {
             && !matches!(self.progress, ConsumerProgress::Waiting { .. } | ConsumerProgress::CatchingUp { .. })
     }
 
+    /// Returns `pausing` or `resuming` while its `state` is still the one from before that request.
+    #[doc(hidden)]
+    pub fn transition(&self) -> Option<&'static str> {
+        match (self.paused_for, self.state) {
+            (Some(_), ConsumerState::Running | ConsumerState::CatchingUp | ConsumerState::Stalled) => Some("pausing"),
+            (None, ConsumerState::Paused) => Some("resuming"),
+            _ => None,
+        }
+    }
+
     /// Returns the number of instances that are ready.
     pub fn ready_instances(&self) -> usize {
         self.instances.iter().filter(|instance| instance.state != ConsumerState::NotReady).count()

@@ -148,3 +148,30 @@ async fn event_list_shows_whether_each_event_was_applied(db: TestDb) {
         assert!(row.contains(&format!("billing: {state}")), "{row}");
     }
 }
+
+#[tokio::test]
+async fn pause_and_resumption_are_shown_as_under_way_until_the_instances_report_them() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    billing.poison("a").await;
+    until_health(&db, |_| true).await;
+    billing.stop().await;
+    let page = site.get("reader", PAGE).await;
+    page.assert(200, ">1 quarantined<");
+    page.assert(200, ">1 behind others<");
+
+    // The row stands for an instance that has not noticed the request yet.
+    let report = async |state: &str| db.run(&format!("UPDATE outbox_consumer_instances SET state = '{state}'")).await;
+    report("running").await;
+    for (action, transition, state) in [("pause", "pausing", "paused"), ("resume", "resuming", "running")] {
+        submit(&site, "operator", action).await.assert(303, "");
+        let page = site.get("operator", PAGE).await;
+        page.assert(200, &format!("The consumer is {transition}."));
+        page.assert(200, "data-refresh");
+        report(state).await;
+        let page = site.get("operator", PAGE).await;
+        page.assert(200, &format!(">{state}<"));
+        assert!(!page.body.contains(transition) && !page.body.contains("data-refresh"), "{page:?}");
+    }
+}

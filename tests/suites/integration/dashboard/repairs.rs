@@ -280,3 +280,94 @@ async fn missing_schema_responds_with_404() {
         Page::fetch(site.form("operator", "repair", &[hidden, SKIP].concat())).await.assert(404, "");
     }
 }
+
+/// Asserts that `field` has the focus and is described by a `problem` that directly follows its label.
+#[track_caller]
+fn assert_rejected(page: &Page, field: &str, problem: &str) {
+    page.assert(422, problem);
+    let (before, after) = page.body.split_once(r#"aria-invalid="true" aria-describedby="problem""#).unwrap();
+    let tag = before.rsplit('<').next().unwrap();
+    assert!(tag.contains(&format!("name=\"{field}\"")) && tag.contains("autofocus"), "{tag}");
+    let alert = after.split_once("</label>").unwrap().1.split_once("</p>").unwrap().0;
+    assert!(alert.starts_with("<p ") && alert.contains(r#"id="problem""#) && alert.contains(problem), "{alert}");
+    assert!(after.contains("</form>") && page.body.matches(r#"role="alert""#).count() == 1, "{page:?}");
+}
+
+#[tokio::test]
+async fn rejected_form_keeps_its_input_and_shows_the_problem_beside_the_field() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    let id = billing.poison("a").await;
+    outbox_test_support::consumer::until_health(&db, |health| health.ready_instances() == 1).await;
+    let replace = async |reason: &str, confirm: &str, payload: &str| {
+        let fields = [("action", "replace"), ("reason", reason), ("confirm", confirm), ("payload", payload)];
+        Page::fetch(site.repair("admin", "billing", &id, &fields).await).await
+    };
+    for (reason, confirm, field, problem) in [
+        (" ", "true", "reason", "Enter a reason"),
+        ("typo", "false", "confirm", "Select the checkbox"),
+        ("typo", "true", "payload", "not valid JSON"),
+    ] {
+        let page = replace(reason, confirm, "my edit").await;
+        assert_rejected(&page, field, problem);
+        page.assert(422, "my edit</textarea>");
+        page.assert(422, &format!("name=\"reason\" value=\"{reason}\""));
+        assert_eq!(page.body.contains("required checked"), confirm == "true", "{page:?}");
+    }
+
+    let list = site.get("operator", "parked").await;
+    let (path, mut fields) = super::groups::group_form(&list, ">Skip");
+    fields.push(("reason", "declined"));
+    let page = Page::fetch(site.form("operator", &path, &fields)).await;
+    assert_rejected(&page, "confirm", "Select the checkbox");
+    page.assert(422, "<details open>");
+    page.assert(422, r#"name="reason" value="declined""#);
+
+    let (_, timer) = crate::cli::timers::save_timer(&db, "renewal", 365).await;
+    for (path, subject, action) in
+        [("consumer", ("name", "billing"), "pause"), ("timer", ("id", timer.as_str()), "fire")]
+    {
+        let fields = [subject, ("action", action), ("reason", " "), ("confirm", "true")];
+        assert_rejected(&Page::fetch(site.form("operator", path, &fields)).await, "reason", "Enter a reason");
+    }
+    assert_eq!(audit_log(&db).await.len(), 0);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn repair_is_shown_as_under_way_and_then_with_its_result(db: TestDb) {
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    let valid = json!({ "cents": 1, "number": "", "note": "" }).to_string();
+    let repairs = [
+        (billing.poison("a").await, "replace", "has applied the event"),
+        (billing.poison("b").await, "skip", "without applying it"),
+        (billing.poison("c").await, "retry", "still parked"),
+    ];
+    billing.stop().await;
+    let mut results = Vec::new();
+    for (id, action, result) in &repairs {
+        let fields = [("action", *action), ("reason", "typo"), ("confirm", "true"), ("payload", valid.as_str())];
+        let response = Page::fetch(site.repair("admin", "billing", id, &fields).await).await;
+        let next = response.headers["location"].to_str().unwrap().to_owned();
+        for path in [next.as_str(), "parked"] {
+            let page = site.get("admin", path).await;
+            page.assert(200, "under way, and waits until the consumer is started");
+            page.assert(200, "data-refresh");
+        }
+        assert!(!site.get("admin", &next).await.body.contains("<form"));
+        site.get("admin", &format!("{next}&again=true")).await.assert(200, "Skip</button>");
+        results.push((next, *result));
+    }
+    let list = site.get("admin", "parked").await;
+    assert!(!list.body.contains("method=\"post\"") && !list.body.contains(">failing</span>"), "{list:?}");
+
+    let _billing = Billing::start(&db);
+    db.until("SELECT count(*) FROM outbox_consumer_parked WHERE aggregate_id <> 'c' OR reason = 'failing'", 0).await;
+    for (path, result) in results {
+        let page = site.get("admin", &path).await;
+        page.assert(200, result);
+        assert!(!page.body.contains("data-refresh"), "{page:?}");
+    }
+}

@@ -21,7 +21,7 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
     let id = Billing::start(&db).poison("a").await;
     let before = parked_events(&db).await;
     for user in ["anonymous", "blank"] {
-        for path in PAGES.into_iter().chain(["event", "parked-event", "saga", "timer", "style.css"]) {
+        for path in PAGES.into_iter().chain(["event", "parked-event", "saga", "timer", "style.css", "refresh.js"]) {
             site.get(user, path).await.assert(403, "");
         }
     }
@@ -73,7 +73,8 @@ async fn markup_is_escaped_and_redacted_fields_require_the_reveal_permission(db:
     for path in PAGES.into_iter().chain(details.iter().map(String::as_str)).chain([search]) {
         for user in ["reader", "operator", "admin"] {
             let page = site.get(user, path).await;
-            assert!(page.status == 200 && !page.body.contains("<script"), "{path}: {page:?}");
+            let markup = page.body.replacen(r#"<script type="module" src="refresh.js"></script>"#, "", 1);
+            assert!(page.status == 200 && !markup.contains("<script"), "{path}: {page:?}");
             assert!(!page.body.contains(SECRET), "{path}: {page:?}");
             assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
         }
@@ -192,5 +193,38 @@ async fn publisher_errors_are_hidden_until_a_permitted_user_reveals_them() {
     for user in ["operator", "admin"] {
         let page = site.get(user, hidden).await;
         assert!(!page.body.contains(SECRET), "{page:?}");
+    }
+}
+
+#[tokio::test]
+async fn overview_is_refreshed_in_place_by_a_script_of_the_same_origin() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let page = site.get("reader", "overview").await;
+    page.assert(200, r#"src="refresh.js""#);
+    page.assert(200, r#"data-refresh="5""#);
+    assert!(!page.body.contains("http-equiv") && !page.headers.contains_key("refresh"), "{page:?}");
+    let policy = page.headers["content-security-policy"].to_str().unwrap();
+    assert!(policy.contains("; script-src 'self'; connect-src 'self';") && !policy.contains("unsafe"), "{policy}");
+    let script = site.get("reader", "refresh.js").await;
+    assert_eq!(script.headers["content-type"], "text/javascript; charset=utf-8");
+    assert!(!site.get("reader", "overview?paused=true").await.body.contains("<script"));
+}
+
+#[tokio::test]
+async fn redacted_cause_is_followed_by_the_link_that_reveals_it() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let id = Billing::start(&db).poison("a").await;
+    for path in ["parked?reveal=false".to_owned(), format!("parked-event?consumer=billing&id={id}")] {
+        let page = site.get("admin", &path).await;
+        let (_, cause) = page.body.split_once("[redacted: error group").unwrap();
+        let link = cause.split_once("</samp>").unwrap().1.strip_prefix(" <a href=\"").unwrap();
+        let link = link.split_once("\">Reveal the error").unwrap().0.replace("&amp;", "&");
+        let revealed = site.get("admin", &link).await;
+        revealed.assert(200, &format!("error&lt;/script&gt; {SECRET}"));
+        for other in [revealed, site.get("operator", &path).await] {
+            assert!(!other.body.contains("Reveal the error"), "{other:?}");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The subscriptions of the database transport.
 
-use outbox_test_support::{Kind, TestDb};
+use outbox_runtime::admin::{self, ConsumerState};
+use outbox_test_support::{Kind, RETRY, TestDb, consumer::until_health};
 
 use super::{Page, Site, audit_log};
 use crate::{
@@ -13,6 +14,7 @@ async fn stopped_subscription_is_listed_and_removed() {
     let db = TestDb::new(Kind::Sqlite).await;
     let site = Site::start(&db.conn).await;
     let service = start_billing(&db).await;
+    until_health(&db, |health| health.state == ConsumerState::Running).await;
     let page = site.get("reader", "subscriptions").await;
     page.assert(200, r#"stopped</span></td><td data-label="Instances">0</td><td data-label="Backlog">3</td>"#);
     page.assert(200, r#"running</span></td><td data-label="Instances">1</td><td data-label="Backlog">0</td>"#);
@@ -28,7 +30,9 @@ async fn stopped_subscription_is_listed_and_removed() {
         Page::fetch(site.form(user, "subscriptions", &fields))
     };
     remove("reader", "retired", "true").await.assert(403, "");
-    remove("operator", "retired", "false").await.assert(422, "confirm");
+    let unconfirmed = remove("operator", "retired", "false").await;
+    unconfirmed.assert(422, "confirm this repair");
+    unconfirmed.assert(422, r#"name="reason" value="obsolete""#);
     remove("operator", "billing", "true").await.assert(409, "it is running");
     assert_eq!(db.rows("outbox_subscriptions").await, 2);
 
@@ -52,4 +56,19 @@ async fn relay_and_feed_are_shown_with_their_own_backlogs(db: TestDb) {
 
     switch_to_broker(&db).await;
     site.get("reader", "subscriptions").await.assert(200, "switched to a broker");
+}
+
+#[tokio::test]
+async fn paused_consumer_is_not_shown_as_running() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let service = start_billing(&db).await;
+    until_health(&db, |health| health.state == ConsumerState::Running).await;
+    admin::unstable::pause_consumer(&db.conn, "billing", RETRY).await.unwrap();
+    let page = site.get("reader", "subscriptions").await;
+    assert!(page.body.contains(">paus") && !page.body.contains(">running<"), "{page:?}");
+    until_health(&db, |health| health.state == ConsumerState::Paused).await;
+    site.get("reader", "subscriptions").await.assert(200, ">paused<");
+    service.stop().await.unwrap();
+    site.get("reader", "subscriptions").await.assert(200, ">paused<");
 }
