@@ -22,6 +22,7 @@
 //! }
 //! ```
 
+mod fields;
 mod inbox;
 mod outbox;
 mod types;
@@ -195,6 +196,7 @@ impl<'a> EventRepair<'a> {
     /// - [`AdminError::Store`] if a database operation fails.
     pub async fn apply(self, db: &DatabaseConnection, audit: Audit<'_>) -> Result<(), AdminError> {
         audit.validate_for(db)?;
+        check_fields(db, self.target, self.event_id, &self.change).await?;
         let request = Request { event_id: self.event_id, audit, revision: self.revision };
         match self.target {
             Target::Outbox => outbox::apply(db, request, &self.change).await,
@@ -216,10 +218,27 @@ pub async fn check(
     event_id: Uuid,
     change: &Change,
 ) -> Result<(), AdminError> {
+    check_fields(db, target, event_id, change).await?;
     let request = Request { event_id, audit: Audit::new("", ""), revision: None };
     match target {
         Target::Outbox => Ok(outbox::begin(db, request, change).await?.rollback().await?),
         Target::Consumer(consumer) => Ok(inbox::begin(db, consumer, request, change).await?.rollback().await?),
+    }
+}
+
+/// Refuses a replacement with an unknown field. The repair itself reports a missing or corrupt event.
+async fn check_fields(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    change: &Change,
+) -> Result<(), AdminError> {
+    match change {
+        Change::Replace(replacement) if !replacement.undeclared.is_empty() => {
+            let stored = Box::pin(envelope(db, target, event_id)).await?;
+            stored.map_or(Ok(()), |stored| replacement.check_fields(&stored))
+        }
+        _ => Ok(()),
     }
 }
 

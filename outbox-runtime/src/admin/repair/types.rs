@@ -8,6 +8,7 @@ use sea_orm::DatabaseConnection;
 use serde_json::Value;
 use uuid::Uuid;
 
+use super::fields;
 use crate::{
     admin::error::AdminError,
     db::{StoreError, check_not_nested},
@@ -72,8 +73,8 @@ pub enum Change {
     Retry,
     /// Replaces the event's payload and retries it.
     ///
-    /// Fails like a retry, with [`AdminError::Invalid`] if the original has another event type, and with
-    /// [`AdminError::Refused`] if that type cannot be determined.
+    /// Fails like a retry, with [`AdminError::Invalid`] if the original has another event type or the replacement has
+    /// an [unknown field](Replacement::from_json), and with [`AdminError::Refused`] if that type cannot be determined.
     Replace(Replacement),
     /// Replaces the event with a [`SKIPPED_EVENT`](crate::event::SKIPPED_EVENT) marker that contains its type and the
     /// reason.
@@ -127,6 +128,9 @@ pub struct Replacement {
     pub(super) version: u16,
     #[debug(skip)]
     pub(super) payload: Value,
+    /// The JSON Pointers of the fields that its schema does not declare.
+    #[debug(skip)]
+    pub(super) undeclared: Vec<String>,
 }
 
 impl Replacement {
@@ -136,7 +140,13 @@ impl Replacement {
     /// Returns [`AdminError::Payload`] if `event` cannot be stored.
     pub fn from_event<E: DomainEvent>(event: &E) -> Result<Self, AdminError> {
         let payload = to_payload(event).map_err(AdminError::Payload)?;
-        Ok(Self { event_type: E::TYPE.to_owned(), formerly: E::FORMERLY, version: E::VERSION, payload })
+        Ok(Self {
+            event_type: E::TYPE.to_owned(),
+            formerly: E::FORMERLY,
+            version: E::VERSION,
+            payload,
+            undeclared: Vec::new(),
+        })
     }
 
     /// Checks that `payload` deserializes as `version` of `event_type` and upcasts to the current version.
@@ -144,11 +154,21 @@ impl Replacement {
     /// The event type must be linked into this program. Upcasting uses the linked `#[upcaster]` functions with a
     /// default context.
     ///
+    /// With the `catalogue` or `schema-lock` feature, the repair also refuses a field that neither the event's struct nor
+    /// the stored payload has.
+    ///
     /// # Errors
     /// Returns [`AdminError::Invalid`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
     pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         let replacement = Self::unchecked(event_type, version, payload)?;
         match check_decodable(&Envelope::new(event_type, version, replacement.payload.clone())) {
+            #[cfg(feature = "_schemas")]
+            Ok(()) => {
+                let structs = EventDescriptor::all().filter(|known| known.matches_type(event_type));
+                let schemas = structs.filter_map(|known| known.schemas().find(|(number, _)| *number == version));
+                Ok(replacement.with_schemas(&schemas.map(|(_, schema)| schema.to_value()).collect::<Vec<_>>()))
+            }
+            #[cfg(not(feature = "_schemas"))]
             Ok(()) => Ok(replacement),
             Err(DecodeError::UnknownType { event_type }) => Err(AdminError::Invalid(format!(
                 "cannot validate the replacement: event type `{event_type}` is unknown to this program; link the crate \
@@ -179,7 +199,28 @@ impl Replacement {
         }
         let payload = to_validated_json(payload).map_err(AdminError::Payload)?;
         let formerly = known.map(|known| known.formerly).unwrap_or_default();
-        Ok(Self { event_type: event_type.to_owned(), formerly, version, payload })
+        Ok(Self { event_type: event_type.to_owned(), formerly, version, payload, undeclared: Vec::new() })
+    }
+
+    /// Makes the repair refuse a field that neither the stored payload has nor any of these JSON Schemas declares.
+    #[doc(hidden)]
+    pub fn with_schemas(self, schemas: &[Value]) -> Self {
+        Self { undeclared: fields::undeclared(schemas, &self.payload), ..self }
+    }
+
+    /// Checks that each undeclared field was copied from `stored`, whose producer may have more fields than this program.
+    pub(super) fn check_fields(&self, stored: &Envelope) -> Result<(), AdminError> {
+        // A field of an older version may have been renamed since.
+        let is_copied =
+            |pointer: &str| stored.schema_version >= self.version && stored.payload.pointer(pointer).is_some();
+        let Some(pointer) = self.undeclared.iter().find(|pointer| !is_copied(pointer)) else { return Ok(()) };
+        Err(AdminError::Invalid(format!(
+            "replacement field `{field}` does not exist in version {version} of `{event_type}`; correct its name or \
+             remove it",
+            field = excerpt(pointer.trim_start_matches('/')),
+            version = self.version,
+            event_type = excerpt(&self.event_type)
+        )))
     }
 
     /// Checks that `stored` is the current or a former name of the replacement's event type.

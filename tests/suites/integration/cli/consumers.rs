@@ -56,6 +56,11 @@ async fn quarantined_consumer_event_is_listed_and_replaced(db: TestDb) {
     std::fs::write(path, r#"{"amount": "many"}"#).unwrap();
     let failed = outbox(&db, &[&replace[..], &AUDIT].concat()).await;
     assert!(failed.stderr.contains("does not match") && failed.stderr.contains("amount"), "{failed:?}");
+    std::fs::write(path, r#"{"amount": 1, "amont": 7}"#).unwrap();
+    for mode in [&[][..], &["--dry-run"]] {
+        let failed = outbox(&db, &[&replace[..], &AUDIT, mode].concat()).await;
+        assert!(failed.stderr.contains("field `amont` does not exist in version 1"), "{failed:?}");
+    }
     std::fs::write(path, r#"{"amount": 7}"#).unwrap();
     outbox_ok(&db, &[&replace[..], &AUDIT].concat()).await;
     until(&mut status, |status| status.applied == 1).await;

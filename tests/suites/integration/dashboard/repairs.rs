@@ -371,3 +371,23 @@ async fn repair_is_shown_as_under_way_and_then_with_its_result(db: TestDb) {
         assert!(!page.body.contains("data-refresh"), "{page:?}");
     }
 }
+
+#[tokio::test]
+async fn replacement_may_only_have_the_fields_of_its_type_or_of_the_stored_payload() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    let mut event = charge("a", 1, -1);
+    event.payload["till"] = 7.into();
+    billing.broker.settle(&event).await;
+    until(&mut billing.status, |status| status.quarantined == 1).await;
+    let id = event.context.event_id.to_string();
+    let replace = async |payload: String| {
+        let fields = [("action", "replace"), ("reason", "typo"), ("confirm", "true"), ("payload", payload.as_str())];
+        Page::fetch(site.repair("admin", "billing", &id, &fields).await).await
+    };
+    let misspelt = json!({ "cents": -1, "cent": 1, "number": "", "note": "", "till": 7 });
+    assert_rejected(&replace(misspelt.to_string()).await, "payload", "<code>cent</code> does not exist");
+    assert_eq!(audit_log(&db).await.len(), 0);
+    replace(json!({ "cents": 1, "number": "", "note": "", "till": 7 }).to_string()).await.assert(303, "");
+}
