@@ -6,9 +6,9 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use outbox_runtime::{
     admin::{
-        self, AdminError, ConsumerHealth, ConsumerProgress, RebuildReport, Schema,
+        self, AdminError, ConsumerHealth, ConsumerProgress, RebuildError, RebuildReport, Schema,
         repair::Audit,
-        unstable::{Finding, InboxPolicy, ResetPositions, shell_word},
+        unstable::{Finding, InboxPolicy, ParkedCount, ResetPositions, shell_word},
     },
     transport::StartFrom,
 };
@@ -24,6 +24,10 @@ use super::{
     output::{Output, escape, format_age, format_time, plural, table, with_fields},
     prompt::confirm,
 };
+
+pub(super) const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
+/// Starts the form of an error that hides its text.
+const REDACTED_ERROR: &str = "[redacted: error group ";
 
 #[derive(derive_more::Debug, Subcommand)]
 pub(super) enum ConsumersCommand {
@@ -143,7 +147,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
     let consumers = admin::consumer_health(db).await?;
     let (action, ConsumerArgs { name, args }) = match command {
         List if consumers.is_empty() => return Ok(Output::new("No consumers.", json!([]))),
-        List => return Ok(list(&consumers)),
+        // The status also reads the outbox, which a consumer's role may be unable to do.
+        List => return Ok(list(&consumers, &admin::unstable::status(db).await.unwrap_or_default().parked)),
         Attempts { name, event_id, reveal } => return attempts(db, name, *event_id, *reveal).await,
         Documents { name, limit, reveal } => return documents(db, name, *limit, *reveal).await,
         Pause(consumer) => ("pause", consumer),
@@ -297,6 +302,13 @@ async fn rebuild(
     };
     let result = request.run_with_progress(db, audit, show).await;
     bar.finish_and_clear();
+    if let Err(error @ RebuildError::Halted { event_id, problem, .. }) = &result
+        && problem.contains(REDACTED_ERROR)
+    {
+        let quoted = shell_word(name);
+        let command = format!("`outbox parked show {event_id} --consumer {quoted} --reveal`");
+        return Err(format!("{error}; to see the redacted error, run {command}").into());
+    }
     let RebuildReport { omitted, skipped, replaced, .. } = result?;
     let omitted: Vec<_> = omitted.iter().map(|omission| omission.event_id).collect();
     let mut text = format!("Projection `{name}` is rebuilt.");
@@ -322,9 +334,19 @@ async fn rebuild(
 
 async fn attempts(db: &DatabaseConnection, name: &str, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
     let name = names::check_consumer(db, name).await?;
-    history(&admin::unstable::attempts(db, &name, event_id).await?, &|attempt| {
+    let attempts = admin::unstable::attempts(db, &name, event_id).await?;
+    let output = history(&attempts, &|attempt| {
         Ok(if reveal { attempt.error.text().to_owned() } else { attempt.error.redacted(Some(&attempt.event_type)) })
-    })
+    })?;
+    Ok(Output::new(with_reveal_hint(output.text), output.json))
+}
+
+/// Appends how to reveal the errors in `text`, if any is redacted.
+pub(super) fn with_reveal_hint(mut text: String) -> String {
+    if text.contains(REDACTED_ERROR) {
+        text.push_str(REVEAL_HINT);
+    }
+    text
 }
 
 async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool) -> Result<Output, CliError> {
@@ -340,7 +362,7 @@ async fn documents(db: &DatabaseConnection, name: &str, limit: u32, reveal: bool
     }
     let text =
         if rows.is_empty() { "No failing documents.".to_owned() } else { table(&["ID", "ATTEMPTS", "ERROR"], rows) };
-    Ok(Output::new(text, entries.into()))
+    Ok(Output::new(with_reveal_hint(text), entries.into()))
 }
 
 /// Renders failed attempts. `visible_error` returns the form of an attempt's error to print.
@@ -368,10 +390,17 @@ fn instance_name(id: Uuid, label: Option<&str>) -> String {
     label.map_or_else(|| id.to_string(), |label| format!("{label} ({:08x})", id.as_u128() & 0xffff_ffff))
 }
 
-fn list(consumers: &[ConsumerHealth]) -> Output {
+fn list(consumers: &[ConsumerHealth], parked: &[ParkedCount]) -> Output {
     let mut text = to_text(consumers);
     let mut rows = Vec::new();
     for consumer in consumers {
+        let count: u64 = parked.iter().filter(|count| count.consumer == consumer.name).map(|count| count.events).sum();
+        if count > 0 {
+            let events = plural(count, "parked event", "parked events");
+            let name = escape(&consumer.name);
+            let quoted = shell_word(&name);
+            let _ = write!(text, "\n\n`{name}` has {events}; run `outbox parked list --consumer {quoted}`.");
+        }
         for instance in &consumer.instances {
             let name = instance_name(instance.id, instance.label.as_deref());
             let quiet = instance.quiet_for.map(|age| format!(", quiet for {}", format_age(age))).unwrap_or_default();
@@ -407,7 +436,7 @@ pub(super) fn to_text(consumers: &[ConsumerHealth]) -> String {
         vec![
             format!("{}{alias}", consumer.name),
             consumer.kind().to_owned(),
-            format!("{}{duration}", consumer.state),
+            consumer.transition().map_or_else(|| format!("{}{duration}", consumer.state), str::to_owned),
             format!("{} of {}", consumer.ready_instances(), consumer.instances.len()),
             consumer.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string()),
             consumer.last_progress.map_or_else(|| "-".to_owned(), |age| format!("{} ago", format_age(age))),

@@ -22,15 +22,13 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    consumers,
+    consumers::{self, REVEAL_HINT, with_reveal_hint},
     error::{CliError, EXIT_FAILURE, error_chain},
     locked_schema, names,
     options::{DisplayArgs, ModeArgs, PageArgs, RepairArgs, example, ignored_yes},
     output::{Output, escape, format_aggregate, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
 };
-
-const REVEAL_HINT: &str = "\n\nSome errors may quote redacted fields. Add --reveal to show them.";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ParkedCommand {
@@ -391,7 +389,7 @@ async fn list(
             event.event_type.clone(),
             aggregate(event),
             event.attempts.to_string(),
-            event.reason.to_string(),
+            describe_reason(event),
             truncate(&explain(event).unwrap_or_default(), if reveal { usize::MAX } else { 60 }),
         ]
     });
@@ -433,7 +431,7 @@ async fn show(
         escape(&event.event_type),
         escape(&aggregate(&event)),
         event.aggregate_sequence,
-        event.reason,
+        describe_reason(&event),
         event.attempts,
         format_time(event.since),
         format_elapsed(event.since),
@@ -449,7 +447,7 @@ async fn show(
         history = output.json;
     }
     Ok(Output::new(
-        text,
+        with_reveal_hint(text),
         with_fields(
             to_json(&event),
             [
@@ -485,7 +483,7 @@ async fn retry(
     } else {
         EventRepair::new(target, event_id, Change::Retry).expect_revision(event.revision).apply(db, audit).await?;
     }
-    Ok(report(&event, "retry", "scheduled for retry", dry_run))
+    Ok(report(target, &event, "retry", "scheduled for retry", dry_run))
 }
 
 async fn retry_all(
@@ -571,7 +569,7 @@ async fn replace(
         confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
         EventRepair::new(target, event_id, change).expect_revision(event.revision).apply(db, args.audit()).await?;
     }
-    Ok(report(&event, "replace", "replaced", args.mode.dry_run))
+    Ok(report(target, &event, "replace", "replaced", args.mode.dry_run))
 }
 
 /// Validates `payload` as the latest locked or linked version of its event type, and also returns that version.
@@ -610,7 +608,7 @@ async fn skip(
             .apply(db, args.audit())
             .await?;
     }
-    let mut output = report(&event, "skip", "skipped", args.mode.dry_run);
+    let mut output = report(target, &event, "skip", "skipped", args.mode.dry_run);
     output.text.push_str(warning);
     Ok(output)
 }
@@ -632,7 +630,7 @@ async fn accept_gap(
             .apply(db, args.audit())
             .await?;
     }
-    Ok(report(&event, "accept_gap", &format!("unblocked by accepting the gap of {missing}"), args.mode.dry_run))
+    Ok(report(target, &event, "accept_gap", &format!("unblocked by accepting the gap of {missing}"), args.mode.dry_run))
 }
 
 async fn discard(
@@ -651,7 +649,7 @@ async fn discard(
             .apply(db, args.audit())
             .await?;
     }
-    Ok(report(&event, "discard", "discarded", args.mode.dry_run))
+    Ok(report(target, &event, "discard", "discarded", args.mode.dry_run))
 }
 
 async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<ParkedEvent, CliError> {
@@ -688,15 +686,35 @@ fn read_payload(file: &Path) -> Result<Value, CliError> {
     serde_json::from_str(&text).map_err(|error| CliError::from(format!("invalid JSON in {}: {error}", file.display())))
 }
 
-fn report(event: &ParkedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
+fn report(target: Target<'_>, event: &ParkedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
     let verb = if dry_run { "would be" } else { "was" };
-    let text = format!("Event {} {verb} {outcome}.", escape(&describe(event)));
+    let mut text = format!("Event {} {verb} {outcome}.", escape(&describe(event)));
+    // Only a discard is complete once it is stored.
+    if !dry_run && action != "discard" {
+        let event_id = event.event_id;
+        let _ = match target {
+            Target::Outbox => {
+                write!(text, "\nThe repair is under way; `outbox events show {event_id}` shows its result.")
+            }
+            Target::Consumer(name) => {
+                let quoted = shell_word(&escape(name));
+                write!(
+                    text,
+                    "\nThe repair is under way; `outbox parked list --consumer {quoted}` lists the event until it succeeds."
+                )
+            }
+        };
+    }
     Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
 }
 
 fn describe(event: &ParkedEvent) -> String {
     let ParkedEvent { event_id, event_type, aggregate_sequence, .. } = event;
     format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {})", aggregate(event))
+}
+
+fn describe_reason(event: &ParkedEvent) -> String {
+    if repair::is_under_way(event) { "repair under way".to_owned() } else { event.reason.to_string() }
 }
 
 fn aggregate(event: &ParkedEvent) -> String {
@@ -741,6 +759,7 @@ fn to_json(event: &ParkedEvent) -> Value {
         "sequence_id": event.sequence_id,
         "aggregate_sequence": event.aggregate_sequence,
         "reason": event.reason.to_string(),
+        "under_way": repair::is_under_way(event),
         "missing_events": event.missing_events(),
         "attempts": event.attempts,
         "error": explain(event),

@@ -1,5 +1,7 @@
 //! `outbox subscriptions`.
 
+use std::fmt::Write as _;
+
 use clap::Subcommand;
 use outbox_runtime::admin::{self, AdminError, unstable::SubscriptionInfo};
 use sea_orm::DatabaseConnection;
@@ -9,7 +11,7 @@ use super::{
     error::CliError,
     names,
     options::{RepairArgs, example},
-    output::{Output, format_age, plural, table},
+    output::{Output, escape, format_age, plural, table},
     prompt::confirm,
 };
 
@@ -35,13 +37,27 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SubscriptionsCommand)
     let subscriptions = admin::unstable::subscriptions(db).await?;
     match command {
         SubscriptionsCommand::List if subscriptions.is_empty() => Ok(Output::new("No subscriptions.", json!([]))),
-        SubscriptionsCommand::List => Ok(Output::new(to_text(&subscriptions), to_json(&subscriptions))),
+        SubscriptionsCommand::List => Ok(list(db, &subscriptions).await),
         SubscriptionsCommand::Remove { consumer, args } => {
             let is_known = subscriptions.iter().any(|subscription| subscription.consumer == *consumer);
             let name = if is_known { consumer.clone() } else { names::first_name(db, consumer).await };
             remove(db, &subscriptions, &name, args).await
         }
     }
+}
+
+/// A paused consumer keeps its instances, so the table alone would suggest that it is running.
+async fn list(db: &DatabaseConnection, subscriptions: &[SubscriptionInfo]) -> Output {
+    let mut text = to_text(subscriptions);
+    // The database may have no inbox, or the role may be unable to read it.
+    for consumer in admin::consumer_health(db).await.unwrap_or_default() {
+        if let Some(time) = consumer.paused_for
+            && subscriptions.iter().any(|subscription| subscription.consumer == consumer.name)
+        {
+            let _ = write!(text, "\n\nConsumer `{}` has been paused for {}.", escape(&consumer.name), format_age(time));
+        }
+    }
+    Output::new(text, to_json(subscriptions))
 }
 
 async fn remove(

@@ -108,3 +108,16 @@ async fn relay_refuses_the_database_transport(db: TestDb) {
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stderr).contains("needs no relay"), "{output:?}");
 }
+
+#[tokio::test]
+async fn paused_consumer_is_not_listed_as_running() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let service = start_billing(&db).await;
+    outbox_test_support::consumer::until_health(&db, |health| health.state == admin::ConsumerState::Running).await;
+    outbox_ok(&db, &["consumers", "pause", "billing", "--actor=ada", "--reason=test", "--yes"]).await;
+    let consumers = outbox_ok(&db, &["consumers", "list"]).await.stdout;
+    assert!(consumers.lines().nth(1).unwrap().contains(" paus"), "{consumers}");
+    let subscriptions = outbox_ok(&db, &["subscriptions", "list"]).await.stdout;
+    assert!(subscriptions.contains("`billing` has been paused"), "{subscriptions}");
+    within(service.stop()).await.unwrap();
+}

@@ -391,3 +391,22 @@ async fn replacement_may_only_have_the_fields_of_its_type_or_of_the_stored_paylo
     assert_eq!(audit_log(&db).await.len(), 0);
     replace(json!({ "cents": 1, "number": "", "note": "", "till": 7 }).to_string()).await.assert(303, "");
 }
+
+#[tokio::test]
+async fn command_line_counts_parked_events_and_explains_redacted_errors_and_waiting_repairs() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut billing = Billing::start(&db);
+    let id = billing.poison("a").await;
+    outbox_test_support::consumer::until_health(&db, |_| true).await;
+    billing.stop().await;
+    for (command, expected) in [
+        ("consumers list".to_owned(), "has 2 parked events"),
+        (format!("consumers attempts billing {id}"), "Add --reveal"),
+        (format!("parked show {id} --consumer=billing"), "Add --reveal"),
+        (format!("parked skip {id} --consumer=billing --actor=ada --reason=test --yes"), "The repair is under way"),
+        ("parked list --consumer=billing".to_owned(), "repair under way"),
+    ] {
+        let output = outbox_test_support::cli::outbox_ok(&db, &command.split(' ').collect::<Vec<_>>()).await;
+        assert!(output.stdout.contains(expected), "{command}: {output:?}");
+    }
+}
