@@ -142,6 +142,7 @@ impl Instance {
             version: self.config.version(),
             stored: record.projection.version(),
             refusal: self.status.incidents().refusal,
+            awaited: Some(record.projection.version()),
             ..Mismatch::default()
         };
         Some(mismatch.describe(&self.name))

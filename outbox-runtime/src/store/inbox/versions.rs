@@ -147,10 +147,17 @@ impl Mismatch {
                  `outbox consumers keep-tables {quoted} --reason TEXT` once only version {version} is running"
             );
             (format!("version {version} cannot rebuild: {refusal}"), remedy)
-        } else {
+        } else if let Some(awaited) = self.awaited {
             let remedy = "an unpaused projection attempts its rebuild about 30 seconds after the last instance of a \
-                          lower version has ended; a rebuild in one transaction is shown only once it has committed";
-            (format!("version {version} waits for version {}", self.awaited.unwrap_or(*stored)), remedy.to_owned())
+                          lower version has ended";
+            (format!("version {version} waits for version {awaited}"), remedy.to_owned())
+        } else {
+            // A rebuild in one transaction records nothing before its commit.
+            let remedy = format!(
+                "it begins within about 30 seconds unless the projection is paused, and queries see the rows of \
+                 version {stored} until it commits"
+            );
+            (format!("the rebuild for version {version} is running or about to begin"), remedy)
         }
     }
 
@@ -163,6 +170,16 @@ impl Mismatch {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn version_waits_only_for_one_that_is_running() {
+        let new = Member { version: 2, is_running: true, ..Member::default() };
+        for (is_running, expected) in [(true, "version 2 waits for version 1"), (false, "the rebuild for version 2")] {
+            let fleet = Fleet(vec![Member { version: 1, is_running, ..Member::default() }, new.clone()]);
+            let description = fleet.mismatch(1).map(|mismatch| mismatch.describe("totals")).unwrap_or_default();
+            assert!(description.starts_with(expected), "{description}");
+        }
+    }
 
     #[test]
     fn lower_versions_must_have_stopped_before_the_start_or_be_silent() {
