@@ -576,7 +576,8 @@ async fn replace(
 fn validate(event_type: &str, payload: &Value, schemas: Option<&Path>) -> Result<(Replacement, u16), CliError> {
     if let Some(directory) = schemas {
         let version = locked_schema::validate(directory, event_type, payload)?;
-        return Ok((Replacement::unchecked(event_type, version, payload)?, version));
+        let locked = locked_schema::read(directory, event_type)?.remove(&version).map(|locked| locked.schema);
+        return Ok((Replacement::unchecked(event_type, version, payload)?.with_schemas(locked.as_slice()), version));
     }
     let Some(version) = EventDescriptor::find(event_type).map(|linked| linked.latest_version) else {
         return Err(CliError::Usage(format!(

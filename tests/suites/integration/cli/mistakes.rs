@@ -177,6 +177,7 @@ async fn unlinked_event_is_replaced_using_locked_schemas(db: TestDb) {
         ("total", json!(1), "payload/total"),
         ("total", json!("hunter2"), "payload/total"),
         ("total", json!({ "minor": u64::MAX }), "payload/total/minor"),
+        ("total", json!({ "minor": 5, "minr": 6 }), "field `total/minr` does not exist"),
         ("note", json!("[redacted]"), "`note` contains the placeholder"),
     ] {
         let mut invalid = valid.clone();
