@@ -191,7 +191,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ConsumersCommand) -> 
         }
         DropType { event_type, .. } => {
             let Some(parked) = admin::unstable::drop_event_type(db, &name, event_type, audit).await? else {
-                return Err(format!("cannot drop `{event_type}`: consumer `{name}` does not handle this type").into());
+                let message = format!("cannot drop `{event_type}`: consumer `{name}` does not handle this type");
+                let cause = admin::unstable::spelling::of_event_type(db, Some(event_type.as_str())).await?;
+                return Err(names::with_causes(message, cause));
             };
             let events = plural(parked, "parked event", "parked events");
             let text = format!("Consumer `{name}` no longer needs a handler for this type, which has {events}.");

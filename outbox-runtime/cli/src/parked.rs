@@ -13,7 +13,7 @@ use outbox_runtime::{
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, EventRepair, ParkedEvent, Reason, RepairFilter, Replacement, Target},
-        unstable::{ParkedCount, StoredError, shell_word, tenant_of},
+        unstable::{ParkedCount, StoredError, shell_word, spelling, tenant_of},
     },
     event::{Erased, EventDescriptor, Payload as _},
 };
@@ -251,6 +251,9 @@ pub(super) async fn run(db: &DatabaseConnection, command: &ParkedCommand) -> Res
 }
 
 async fn check_names(db: &DatabaseConnection, target: Target<'_>, filter: &RepairFilter<'_>) -> Result<(), CliError> {
+    if let Some(problem) = filter.error_group.and_then(|group| spelling::of_text("error group", group)) {
+        return Err(problem.into());
+    }
     names::check_aggregate_type(db, target, filter.aggregate_type).await?;
     names::check_known_tenant(db, target, filter.tenant).await?;
     names::check_event_type(db, target, filter.event_type).await
@@ -270,7 +273,9 @@ async fn nothing_found(
         Target::Outbox => lines.push("No quarantined events in the outbox.".to_owned()),
         Target::Consumer(consumer) => lines.insert(0, format!("Consumer `{consumer}` has no events awaiting repair.")),
     }
-    Ok(Output::new(lines.join("\n"), json!([])))
+    let mut output = Output::new(lines.join("\n"), json!([]));
+    output.add_hints(filter.error.and_then(|text| spelling::of_text("error text", text)));
+    Ok(output)
 }
 
 /// Returns a line for each other consumer that has parked events.

@@ -72,7 +72,11 @@ async fn remove(
         // The removal itself first asks a quiet instance whether it is alive.
         Some(found) if found.instances > 0 && dry_run => return Err(AdminError::subscription_in_use(consumer).into()),
         Some(found) => found.backlog,
-        None => return Err(AdminError::not_subscribed(consumer).into()),
+        None => {
+            let known = subscriptions.iter().map(|subscription| subscription.consumer.clone()).collect();
+            let cause = admin::unstable::spelling::of_name("consumer", consumer, &known);
+            return Err(names::with_causes(AdminError::not_subscribed(consumer).to_string(), cause));
+        }
     };
     // The inbox may be in another database, so it is unknown whether the consumer has switched.
     let has_broker = admin::unstable::status(db).await?.has_relay_beside_feed;

@@ -13,6 +13,7 @@ use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, Schema,
     repair::{self, Audit, Count, Group, ParkedEvent, Reason, RepairFilter, SkipReport},
+    unstable::spelling,
 };
 use serde::Deserialize;
 use tokio::{sync::RwLock, time::timeout};
@@ -136,7 +137,10 @@ pub(super) async fn list(
     }
     if let Some(consumer) = &search.consumer {
         if !consumer.is_empty() && !sources.contains(consumer) {
-            return Err(PageError::NotFound(format!("This database has no consumer named {consumer}.")));
+            let known = sources.iter().cloned().collect();
+            let hint = spelling::of_name("consumer", consumer, &known).map(|hint| format!(" The {hint}"));
+            let hint = hint.unwrap_or_default();
+            return Err(PageError::NotFound(format!("This database has no consumer named {consumer}.{hint}")));
         }
         sources.retain(|name| name == consumer);
     }
@@ -154,6 +158,12 @@ pub(super) async fn list(
             }
             sections.push(section(&context, &search, consumer, &cards, &listed, visibility));
         }
+    }
+    let mut hints = Vec::new();
+    if sections.is_empty() {
+        let event_type = filter.event_type.filter(|name| !name.is_empty());
+        hints.extend(spelling::of_event_type(&context.db, event_type).await?);
+        hints.extend(spelling::of_text("error text", &search.error));
     }
     // The list omits the events that a relay is retrying.
     if search.outcome.is_some() && sources.iter().any(String::is_empty) {
@@ -173,6 +183,7 @@ pub(super) async fn list(
         }
         @if search.is_filtered() || !sections.is_empty() { (search.form(&context)) }
         @if search.is_filtered() { p { a href=(SECTION) { "Show everything" } } }
+        @for hint in &hints { p.notice.warning role="status" { (message(hint)) } }
         @if sections.is_empty() && search.is_filtered() {
             (empty("No matching events", "Check the spelling of the event type and the case of the error."))
         } @else if sections.is_empty() {
