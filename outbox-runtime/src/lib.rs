@@ -111,8 +111,6 @@ mod service;
 mod settings;
 #[cfg(all(test, feature = "_database"))]
 mod simulation;
-#[cfg_attr(not(feature = "_database"), allow(dead_code, reason = "used by the disabled modules"))]
-mod sort;
 #[cfg(feature = "_database")]
 mod store;
 #[cfg(feature = "_database")]

@@ -6,7 +6,6 @@ use uuid::Uuid;
 use super::{migrations::installed_schemas, repair::Target};
 use crate::{
     db::StoreError,
-    sort,
     store::{
         migrations::Schema,
         stats::activity::{self, AuditEntry, Throughput},
@@ -37,7 +36,7 @@ pub async fn audit_log(
     for schema in installed_schemas(db).await? {
         entries.extend(activity::audit_log(db, schema == Schema::Inbox, before.unwrap_or(Uuid::max()), limit).await?);
     }
-    sort::by_key(&mut entries, |entry| std::cmp::Reverse(entry.id));
+    entries.sort_by_key(|entry| std::cmp::Reverse(entry.id));
     entries.truncate(limit as usize);
     Ok(entries)
 }

@@ -5,7 +5,6 @@ use sea_orm::DatabaseConnection;
 
 use crate::{
     db::StoreError,
-    sort,
     store::{
         inbox::sagas::{self, SagaProblems},
         outbox::{debezium, owner, producer, subscriptions::feed_state},
@@ -96,7 +95,7 @@ pub(super) async fn read(db: &DatabaseConnection, has_table: impl Fn(&str) -> bo
     }
     if has_table("outbox_consumer_parked") {
         status.parked = overview::parked_groups(db).await?;
-        sort::by_key(&mut status.parked, |count| (count.consumer.clone(), std::cmp::Reverse(count.oldest)));
+        status.parked.sort_by_cached_key(|count| (count.consumer.clone(), std::cmp::Reverse(count.oldest)));
         status.consumers = StoreError::unless_denied(consumers::list(db).await)?.unwrap_or_default();
     }
     let has_delivery =

@@ -25,7 +25,6 @@ use super::{
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
     event::{MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, excerpt, with_tenant_prefix},
-    sort,
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
         timers::{self, NewTimer, Owner, TimerChange},
@@ -358,7 +357,7 @@ async fn write_all(
     lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
     let mut in_key_order: Vec<_> = changes.into_iter().enumerate().collect();
     if roots.len() > 1 {
-        sort::by_key(&mut in_key_order, |(_, change)| {
+        in_key_order.sort_by_cached_key(|(_, change)| {
             // Rows with database-generated keys cannot conflict, so they go last.
             let key = change.row.key().map(|key| format!("{key:?}"));
             (key.is_none(), key)
@@ -370,7 +369,7 @@ async fn write_all(
         let stored = change.write(&mut earlier, tx).await?;
         written.push((index, change, stored));
     }
-    sort::by_key(&mut written, |(index, ..)| *index);
+    written.sort_by_key(|(index, ..)| *index);
 
     let mut new_events = Vec::new();
     let mut rows = Vec::with_capacity(roots.len());

@@ -11,7 +11,6 @@ use super::{
     envelope::{Envelope, EventContext, upgrade_headers},
     foreign,
 };
-use crate::sort::CollectMap as _;
 
 const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 const JSON_CONTENT_TYPE: &str = "application/json";
@@ -136,7 +135,7 @@ impl CloudEvents {
         }
         attributes.push(("datacontenttype".into(), JSON_CONTENT_TYPE.into()));
         let mut document: Map<String, Value> =
-            attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into())).collect_map();
+            attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into())).collect();
         document.insert("schemaversion".into(), event.schema_version.into());
         document.insert("data".into(), event.payload.clone());
         let body = Value::Object(document).to_string().into_bytes();
@@ -200,7 +199,7 @@ impl CloudEvents {
         let mut attributes: BTreeMap<String, String> = attributes
             .into_iter()
             .map(|(name, value)| (name.as_ref().to_ascii_lowercase(), value.as_ref().to_owned()))
-            .collect_map();
+            .collect();
         let media_type = content_type.get(..STRUCTURED_CONTENT_TYPE.len()).unwrap_or_default();
         // The NATS binding sends structured messages without a content type.
         if attributes.is_empty() || media_type.eq_ignore_ascii_case(STRUCTURED_CONTENT_TYPE) {
@@ -253,7 +252,7 @@ fn decode_structured(body: &[u8]) -> Result<Envelope, CloudEventError> {
             Value::String(text) => Some((name, text)),
             other => Some((name, other.to_string())),
         })
-        .collect_map();
+        .collect();
     if !foreign::is_foreign(&attributes) {
         return build_envelope(attributes, data);
     }

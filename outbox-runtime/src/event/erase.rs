@@ -20,7 +20,6 @@ use super::{
     redact::{Redactor, is_sensitive, redacted_by_schema, shapes_of},
     upcaster::UpcasterError,
 };
-use crate::sort;
 
 /// Replaces free text that may quote an erased value, such as an error message.
 pub(crate) const ERASED_TEXT: &str = "[erased]";
@@ -51,7 +50,7 @@ pub(crate) fn declared_rules(aggregate: &str) -> Erased {
             versions.extend((1..=known.latest_version).map(|version| (name, version)));
         }
     }
-    sort::by_key(&mut versions, |version| *version);
+    versions.sort_unstable();
     versions.dedup();
     versions
         .retain(|&(name, version)| !is_sensitive(name) || matches!(Redactor::new(name, version), Redactor::Known(_)));

@@ -9,7 +9,6 @@ use super::{
     envelope::{COMPATIBLE_VERSION_HEADER, Headers},
     error::excerpt,
 };
-use crate::sort::CollectMap as _;
 
 /// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
 ///
@@ -110,8 +109,7 @@ impl HeaderBuilder {
     /// An explicit correlation ID in `defaults` replaces an inherited one.
     pub(crate) fn build(&self, defaults: &Self) -> Result<Headers, HeaderError> {
         self.validate(defaults)?;
-        let mut headers: Headers =
-            self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect_map();
+        let mut headers: Headers = self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect();
         if self.is_correlation_inherited
             && !defaults.is_correlation_inherited
             && let Some(explicit) = defaults.headers.get(CORRELATION_HEADER)

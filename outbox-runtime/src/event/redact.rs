@@ -12,7 +12,6 @@ use super::{
     descriptor::{EventDescriptor, Redaction, Shape},
     envelope::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT},
 };
-use crate::sort::CollectMap as _;
 
 /// The placeholder that replaces a redacted value.
 pub(crate) const REDACTED: &str = "[redacted]";
@@ -99,7 +98,7 @@ fn keep_declared<'a>(root: &'a Value, mut schemas: Vec<&'a Value>, value: &Value
                 let declared = alternatives.iter().filter_map(|&schema| property_schema(schema, name));
                 (name.clone(), keep_declared(root, declared.collect(), value))
             };
-            Value::Object(fields.iter().map(mask).collect_map())
+            Value::Object(fields.iter().map(mask).collect())
         }
         Value::Array(items) => {
             let mask = |(index, value): (usize, &Value)| {
@@ -206,7 +205,7 @@ impl Redactor {
         match (self, payload) {
             (Self::Known(rules), _) if rules.is_empty() => payload.clone(),
             (Self::Unknown, Value::Object(fields)) => {
-                fields.keys().map(|name| (name.clone(), REDACTED.into())).collect_map::<Map<_, _>>().into()
+                fields.keys().map(|name| (name.clone(), REDACTED.into())).collect::<Map<_, _>>().into()
             }
             (Self::Known(rules), Value::Object(fields)) => {
                 let mut output = Map::new();

@@ -4,7 +4,7 @@ use percent_encoding::percent_decode_str;
 use schemars::{Schema, transform::transform_subschemas};
 use serde_json::{Map, Value};
 
-use crate::{event::diff::ADDED_FIELDS, sort};
+use crate::event::diff::ADDED_FIELDS;
 
 /// Keywords that do not affect serialized payloads.
 const ANNOTATIONS: [&str; 9] =
@@ -43,12 +43,12 @@ fn normalize_keywords(schema: &mut Schema) {
     merge_null_branch(keywords);
     for list in ["enum", "required", "type", ADDED_FIELDS] {
         if let Some(Value::Array(items)) = keywords.get_mut(list) {
-            sort::by_key(items, ToString::to_string);
+            items.sort_by_cached_key(ToString::to_string);
             items.dedup();
         }
     }
     if let Some(Value::Array(branches)) = keywords.get_mut("oneOf") {
-        sort::by_key(branches, |branch| without_ref_targets(branch.clone()));
+        branches.sort_by_cached_key(|branch| without_ref_targets(branch.clone()));
     }
 }
 
@@ -81,7 +81,7 @@ fn merge_string_variants(combinator: &str, keywords: &mut Map<String, Value>) {
         .filter_map(|names| if let Value::Array(names) = names { Some(names) } else { None })
         .flatten()
         .collect();
-    sort::by_key(&mut names, ToString::to_string);
+    names.sort_by_cached_key(ToString::to_string);
     if others.is_empty() && keywords.len() == 1 {
         keywords.clear();
         keywords.insert("type".into(), "string".into());
@@ -154,7 +154,7 @@ fn visit_refs(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
         Value::Array(items) => items.iter_mut().for_each(|item| visit_refs(item, visit)),
         Value::Object(keywords) => {
             let mut entries: Vec<(&String, &mut Value)> = keywords.iter_mut().collect();
-            sort::by_key(&mut entries, |(key, _)| *key);
+            entries.sort_by_key(|(key, _)| *key);
             for (key, value) in entries {
                 match value {
                     Value::String(target) if key == "$ref" => visit(target),

@@ -9,7 +9,6 @@ use super::{
     candidates::{integer_range, number_candidates, string_candidates},
     compatibility::{narrow_to_type, resolve_ref},
 };
-use crate::sort;
 
 /// Strings to try if a type rejects arbitrary text.
 const WORDS: [&str; 16] = [
@@ -151,7 +150,7 @@ impl Generator<'_> {
         let depth = depth + u32::from(shape.contains_key("$ref"));
         let part = |schema: &Value| {
             let mut shapes = self.shapes(schema, depth);
-            sort::by_key(&mut shapes, |shape| type_of(shape) != "null");
+            shapes.sort_by_key(|shape| type_of(shape) != "null");
             shapes.iter().find_map(|shape| {
                 let mut examples = shape.get("examples").and_then(Value::as_array).into_iter().flatten();
                 examples.find_map(|value| fit(shape, value)).or_else(|| self.smallest(shape, word, depth))

@@ -6,12 +6,9 @@ use serde_json::json;
 use uuid::Uuid;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::{
-    event::{
-        CloudEvents, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, chain,
-        to_validated_json,
-    },
-    sort::CollectMap as _,
+use crate::event::{
+    CloudEvents, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, chain,
+    to_validated_json,
 };
 
 // Limits for the attributes that are stored with an unreadable message.
@@ -45,11 +42,8 @@ pub fn decode_message(
         },
         Err(error) => chain(&error),
     };
-    let attributes: BTreeMap<String, String> = attributes
-        .into_iter()
-        .take(MAX_ATTRIBUTES)
-        .map(|(name, value)| (storable(&name), storable(&value)))
-        .collect_map();
+    let attributes: BTreeMap<String, String> =
+        attributes.into_iter().take(MAX_ATTRIBUTES).map(|(name, value)| (storable(&name), storable(&value))).collect();
     let payload = json!({
         "problem": problem,
         "place": storable(location),

@@ -7,7 +7,6 @@ use sea_orm::{DatabaseConnection, DbBackend};
 use super::finding::{Finding, Severity, finding, not_checked, passed};
 use crate::{
     db::StoreError,
-    sort,
     store::{
         migrations::{
             Schema,
@@ -94,7 +93,7 @@ pub(super) async fn check_disk(db: &DatabaseConnection) -> Result<Vec<Finding>, 
     if tables.is_empty() {
         return Ok(Vec::new());
     }
-    sort::by_key(&mut tables, |table| Reverse(table.bytes));
+    tables.sort_by_key(|table| Reverse(table.bytes));
     let describe = |table: &overview::TableStats| match table.bytes {
         Some(bytes) => format!("{} ({})", table.name, format_size(bytes)),
         None => table.name.clone(),

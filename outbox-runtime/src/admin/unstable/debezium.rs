@@ -16,7 +16,6 @@ use sea_orm::{DatabaseConnection, DbBackend};
 use crate::{
     admin::error::AdminError,
     event::excerpt,
-    sort::CollectMap as _,
     store::outbox::{
         debezium::{self, Obstacle},
         producer,
@@ -164,7 +163,7 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
         ("transforms.format.header", "content-type"),
         ("transforms.format.value.literal", "application/json"),
     ];
-    Ok(settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect_map())
+    Ok(settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
 fn require_postgres(db: &DatabaseConnection) -> Result<(), AdminError> {

@@ -19,7 +19,6 @@ use crate::{
     admin::{error::AdminError, repair::Audit},
     db::StoreError,
     event::{ANY_EVENT_TYPE, FOREIGN_PRODUCER},
-    sort::CollectMap as _,
     store::{
         inbox::{
             record::{Verdict, Verification},
@@ -243,7 +242,7 @@ impl Verify {
             }
             if report.verdict() == Verdict::Complete {
                 report.candidates.clocks =
-                    scans.iter().filter(|scan| !scan.is_filtered()).filter_map(Scan::clock).collect_map();
+                    scans.iter().filter(|scan| !scan.is_filtered()).filter_map(Scan::clock).collect();
             }
             Ok(report)
         })

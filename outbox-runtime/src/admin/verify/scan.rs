@@ -21,7 +21,6 @@ use super::{
 };
 use crate::{
     admin::error::AdminError,
-    sort,
     store::{
         inbox::record::{BEGINNING, add_loss},
         outbox::{
@@ -150,7 +149,7 @@ impl<'a> Scan<'a> {
                 events.push((key.id.to_owned(), marker.aggregate_sequence));
             }
         }
-        sort::by_key(&mut events, Clone::clone);
+        events.sort_unstable();
         events.dedup();
         self.undecided =
             events.into_iter().map(|event| Undecided { event, seen_at: None, awaited: Awaited::Publication }).collect();

@@ -10,7 +10,6 @@ use super::{
 };
 use crate::{
     db::StoreError,
-    sort::CollectMap as _,
     store::{
         inbox::{
             registry::Registry,
@@ -40,7 +39,7 @@ pub(super) async fn collect(
         if page.is_empty() {
             continue;
         }
-        let mut rows: BTreeMap<Uuid, UnhandledRow> = page.into_iter().map(|row| (row.event_id, row)).collect_map();
+        let mut rows: BTreeMap<Uuid, UnhandledRow> = page.into_iter().map(|row| (row.event_id, row)).collect();
         let ids: Vec<Uuid> = rows.keys().copied().collect();
         let mut events = Vec::new();
         for origin in origins {

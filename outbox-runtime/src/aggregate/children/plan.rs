@@ -11,15 +11,12 @@ use super::{
     position::{Given, assign},
     relation::{Relation, reference},
 };
-use crate::{
-    aggregate::{
-        columns::DEFAULT_KEY,
-        error::WriteError,
-        placeholder::{Placeholders, is_generated, is_generated_key},
-        row::RowWriter,
-        untyped::{Node, UntypedRow, integer_like},
-    },
-    sort,
+use crate::aggregate::{
+    columns::DEFAULT_KEY,
+    error::WriteError,
+    placeholder::{Placeholders, is_generated, is_generated_key},
+    row::RowWriter,
+    untyped::{Node, UntypedRow, integer_like},
 };
 
 /// A child as it was loaded.
@@ -150,7 +147,7 @@ impl Plan {
         let nested = Self::all(&relation.nested, &as_parents.collect::<Vec<_>>(), &old_nodes)?;
         let occupied: HashSet<_> = nested.iter().flat_map(Self::awaiting_inserts).map(|old| old.parent_index).collect();
         let mut unmatched: Vec<_> = matcher.unmatched.into_values().collect();
-        sort::by_key(&mut unmatched, |old| old.index);
+        unmatched.sort_by_key(|old| old.index);
         let (emptied, removed) = unmatched.into_iter().partition(|old| occupied.contains(&old.index));
         Ok(Self { relation, current, removed, emptied, nested })
     }

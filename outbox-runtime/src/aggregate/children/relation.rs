@@ -11,16 +11,13 @@ use super::{
     foreign_key::{ForeignKey, ParentTable},
     statements::Statements,
 };
-use crate::{
-    aggregate::{
-        columns::{Columns, ListedField},
-        entity::{AnyEntity, entity_of},
-        error::WriteError,
-        ignored::Equality,
-        row::{RowWriter, update_lock},
-        untyped::{Node, UntypedRow, integer, integer_like},
-    },
-    sort,
+use crate::aggregate::{
+    columns::{Columns, ListedField},
+    entity::{AnyEntity, entity_of},
+    error::WriteError,
+    ignored::Equality,
+    row::{RowWriter, update_lock},
+    untyped::{Node, UntypedRow, integer, integer_like},
 };
 
 /// Keeps a query within every database's limit on parameters.
@@ -316,7 +313,7 @@ impl Relation {
                 (literal.split('.').next().and_then(|whole| whole.parse().ok()).unwrap_or(0), literal)
             }
         };
-        sort::by_key(children, |Node { row, .. }| {
+        children.sort_by_cached_key(|Node { row, .. }| {
             let key: Vec<_> = self.columns.key.iter().map(|&column| part(row.get(column))).collect();
             (self.position_of(row).unwrap_or(i128::MAX), key)
         });

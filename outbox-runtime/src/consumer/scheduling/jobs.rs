@@ -36,7 +36,6 @@ use crate::{
     },
     db::with_deadlines,
     fault::{FaultPoint, reach},
-    sort,
 };
 
 /// How long a job continues with parked events before its aggregate's deliveries and other aggregates get a turn.
@@ -264,7 +263,7 @@ async fn run_batch(context: &JobContext, mut batches: Vec<AggregateBatch>) -> (V
     // With a rate limit, only events without a handler are batched.
     context.resources.throttle.refund();
     let Ok(guard) = isolation::admit(processor.instance(), None).await else { return (batches, None) };
-    sort::by_key(&mut batches, |batch| batch.key.clone());
+    batches.sort_by_cached_key(|batch| batch.key.clone());
     let groups: Vec<Vec<_>> =
         batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let Ok(tracked) = isolation::track(processor, &groups.concat()).await else { return (batches, None) };

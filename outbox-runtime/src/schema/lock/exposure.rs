@@ -15,7 +15,7 @@ use super::{
     line_set::LineSet,
     metadata::{hides, redaction_rules},
 };
-use crate::{event::EventDescriptor, schema::pairing::list, sort};
+use crate::{event::EventDescriptor, schema::pairing::list};
 
 pub(super) const FILE_NAME: &str = "unredacted.txt";
 
@@ -33,7 +33,7 @@ struct Fields {
 impl Fields {
     fn by_type(events: &[&'static EventDescriptor], is_own: bool) -> Vec<Self> {
         let mut events = events.to_vec();
-        sort::by_key(&mut events, |event| (event.event_type, event.latest_version, event.rust_path));
+        events.sort_by_key(|event| (event.event_type, event.latest_version, event.rust_path));
         let types = events.chunk_by(|one, other| one.event_type == other.event_type);
         types.filter_map(|descriptors| Self::of(descriptors, is_own)).collect()
     }

@@ -21,10 +21,7 @@ use super::{
     line_set::LineSet,
     readers::{Readers, check::ReaderCheck},
 };
-use crate::{
-    event::{AggregateDescriptor, EventDescriptor},
-    sort,
-};
+use crate::event::{AggregateDescriptor, EventDescriptor};
 
 /// Checks event schemas, and the readers of services, against a directory of lock files.
 ///
@@ -328,7 +325,7 @@ impl Run<'_> {
         };
         let permanent = self.redo_from.iter().flat_map(|baseline| baseline.files.keys());
         undeclared.extend(permanent.filter(|name| !lock.is_of_other_crate(name)).cloned());
-        sort::by_key(&mut events, |event| (event.event_type, event.latest_version, event.rust_path));
+        events.sort_by_key(|event| (event.event_type, event.latest_version, event.rust_path));
         for descriptors in events.chunk_by(|one, other| one.event_type == other.event_type) {
             let names: BTreeSet<_> = descriptors.iter().flat_map(|event| type_names(event)).collect();
             undeclared.retain(|name| !names.contains(name.as_str()));
@@ -370,7 +367,7 @@ impl Run<'_> {
             Err(problem) => return self.problems.push(problem),
         };
         let mut events: Vec<_> = EventDescriptor::all().filter(|event| event.matches_type(name)).collect();
-        sort::by_key(&mut events, |event| (event.latest_version, event.rust_path));
+        events.sort_by_key(|event| (event.latest_version, event.rust_path));
         let options = LockOptions { allow_missing_upcasters: true, ..LockOptions::default() };
         for conflict in check_event_type(options, &events, &declared_versions(&events), &mut [file]).conflicts {
             self.problems.push(format!(

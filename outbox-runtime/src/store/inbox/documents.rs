@@ -14,7 +14,6 @@ use super::scope::ConsumerScope;
 use crate::{
     db::{Decode as _, Dialect, FromRow, Insert, StoreError, Subquery, autocommit, dialect::millis},
     event::{ERASED_TEXT, StoredError},
-    sort::{self, CollectMap as _},
     store::outbox::feed::random_id,
 };
 
@@ -111,7 +110,7 @@ impl Documents {
         );
         // One statement must not update a row twice.
         let mut rows: Vec<_> = ids.iter().collect();
-        sort::by_key(&mut rows, |id| key_of(id));
+        rows.sort_by_cached_key(|id| key_of(id));
         rows.dedup();
         let token = random_id();
         for chunk in rows.chunks(MAX_ROWS_PER_INSERT) {
@@ -172,7 +171,7 @@ impl Documents {
         loaded_after: DateTime<Utc>,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        let sent: BTreeMap<_, _> = sent.iter().map(|row| (key_of(&row.document_id), row)).collect_map();
+        let sent: BTreeMap<_, _> = sent.iter().map(|row| (key_of(&row.document_id), row)).collect();
         let keys: Vec<_> = sent.keys().copied().collect();
         // Waiting for a delivery could deadlock, because it marks documents in several statements.
         let lock = match dialect {

@@ -16,7 +16,6 @@ use super::{
 use crate::{
     db::{Decode as _, FromRow, Row as _, StoreError, autocommit},
     event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy},
-    sort::CollectMap as _,
     store::preview,
 };
 
@@ -51,7 +50,7 @@ impl Repeats {
                      AND repaired_at > $2 ORDER BY repaired_at, repair_id";
         let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(since)]);
         let repairs: Vec<Repair> = autocommit::fetch_all(db, &statement).await?;
-        Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect_map())
+        Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect())
     }
 
     /// Returns the number of skips and replacements that have ever been made.

@@ -18,7 +18,6 @@ use crate::{
     db::{Decode as _, Dialect, FromRow, Insert, Params, Row as _, StoreError, autocommit, dialect::millis},
     event::Envelope,
     saga::{Origin, OutsideEvent},
-    sort,
 };
 
 const TABLE: &str = "outbox_consumer_saga_buffer";
@@ -93,7 +92,7 @@ impl SagaBuffer {
             events.push((row.get::<i64>("arrival")?, OutsideEvent::new(event, origin)));
         }
         // A large envelope can exceed MySQL's sort buffer.
-        sort::by_key(&mut events, |(arrival, _)| *arrival);
+        events.sort_by_key(|(arrival, _)| *arrival);
         Ok(events.into_iter().map(|(_, event)| event).collect())
     }
 

@@ -11,12 +11,9 @@ use super::{
     registry::{Entry, Registry},
     scope::ConsumerScope,
 };
-use crate::{
-    db::{
-        ConnectionRef, Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, is_permission_denied,
-        read_committed,
-    },
-    sort::CollectMap as _,
+use crate::db::{
+    ConnectionRef, Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, is_permission_denied,
+    read_committed,
 };
 
 /// The unquoted name of a table.
@@ -214,7 +211,7 @@ impl Tables {
         let sql = "SELECT table_name FROM outbox_consumer_tables WHERE consumer_name = $1";
         let owned = tx.query_all_raw(self.scope.statement(sql, [])).await?.decode::<String>()?;
         let key = |table: &Table| if table.schema == current { table.name.clone() } else { table.to_string() };
-        Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect_map())
+        Ok(tables.iter().map(|table| (key(table), table)).filter(|(key, _)| !owned.contains(key)).collect())
     }
 
     /// Fails if a table that the projection does not own yet cannot be read.

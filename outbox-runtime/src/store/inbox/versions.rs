@@ -9,7 +9,6 @@ use uuid::Uuid;
 use super::instances::{is_in_this_process, last_beat};
 use crate::{
     db::{Decode as _, Dialect, FromRow, Row as _, StoreError},
-    sort,
     telemetry::shell_word,
 };
 
@@ -71,7 +70,7 @@ impl Fleet {
     /// Returns the running versions in ascending order.
     pub(crate) fn versions(&self) -> Vec<u32> {
         let mut versions: Vec<_> = self.running().map(|member| member.version).collect();
-        sort::by_key(&mut versions, |version| *version);
+        versions.sort_unstable();
         versions.dedup();
         versions
     }

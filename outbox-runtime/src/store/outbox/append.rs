@@ -32,7 +32,6 @@ use crate::{
         mysql_number,
     },
     event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, with_tenant_prefix},
-    sort,
 };
 
 pub(super) const INSERT_SEQUENCE: &str =
@@ -397,7 +396,7 @@ async fn advance_sequences(
 
     // Each statement locks its rows in key order, and the statements must follow that order too.
     let mut keys: Vec<_> = events.iter().map(NewEvent::sequence_key).collect();
-    sort::by_key(&mut keys, Clone::clone);
+    keys.sort_unstable();
     let lists = json_lists(keys.iter().map(|key| json!(key)));
     let mut last = LastSequences::new();
     for list in lists {

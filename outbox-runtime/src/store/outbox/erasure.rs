@@ -37,7 +37,6 @@ use crate::{
         ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
         erase_headers, erase_original, error_group, is_shared_sequence, with_tenant_prefix,
     },
-    sort::CollectMap as _,
     store::preview::as_text,
 };
 
@@ -359,7 +358,7 @@ impl AggregateErasure<'_> {
     /// Gives each timer a new ID, so that an attempt that has just failed cannot store its error.
     async fn erase_timers(&self, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
         const FILTER: &str = "owner = $1 AND aggregate_key = $2";
-        let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect_map();
+        let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
         let key = with_tenant_prefix(&self.aggregate_id, &tenant).into_owned();
         let [payload, headers] = ["payload", "headers"].map(|column| as_text(self.dialect, column));
         let select = format!(

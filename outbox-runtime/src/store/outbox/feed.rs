@@ -101,7 +101,8 @@ pub(crate) async fn last(db: &DatabaseConnection) -> Result<Option<Batch>, Store
 /// Returns whether the batch still exists, on the same server.
 pub(crate) async fn has_batch(db: &DatabaseConnection, id: BatchId) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = format!("SELECT 1 FROM outbox_feed WHERE first_position = $1 AND stamp = $2 AND {} = $3", dialect.server());
+    let sql =
+        format!("SELECT 1 FROM outbox_feed WHERE first_position = $1 AND stamp = $2 AND {} = $3", dialect.server());
     let statement = dialect.statement(sql, [id.position.into(), id.stamp.into(), id.server.into()]);
     Ok(autocommit::query_one(db, &statement).await?.is_some())
 }

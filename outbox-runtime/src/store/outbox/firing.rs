@@ -23,7 +23,6 @@ use crate::{
         dialect::{json_list, millis, mysql::BINARY},
         is_transient, mysql_number, read_committed,
     },
-    sort,
 };
 
 const PAGE_ROWS: usize = 256;
@@ -155,7 +154,7 @@ pub(crate) async fn fire(
 pub(crate) async fn fire_in(tx: &impl ConnectionTrait, ids: &[Uuid]) -> Result<(), DbErr> {
     let dialect = dialect_of(tx)?;
     let mut rows = take(tx, dialect, ids).await?.decode::<TimerRow>()?;
-    sort::by_key(&mut rows, |row| (row.fire_at, row.timer_id));
+    rows.sort_by_key(|row| (row.fire_at, row.timer_id));
     let events = rows.into_iter().map(new_event).collect::<Result<Vec<_>, _>>()?;
     append(tx, &events).await.map(drop)
 }

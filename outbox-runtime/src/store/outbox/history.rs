@@ -26,7 +26,6 @@ use crate::{
         with_timeout, without_deadlines,
     },
     event::{Envelope, OMITTED_HEADER, OrderingKey},
-    sort,
     store::cleanup::scan::Cursor,
 };
 
@@ -322,7 +321,7 @@ async fn select_ids(
     let statement = || dialect.statement(&sql, [dialect.uuids(ids)].into_iter().chain(filter.values.iter().cloned()));
     let decode = |row: &QueryResult| Ok((row.get::<i64>(16)?, LogRow::decode(dialect, row)?));
     let mut rows = autocommit::query_map(db, statement, decode).await?;
-    sort::by_key(&mut rows, |(index, _)| *index);
+    rows.sort_by_key(|(index, _)| *index);
     Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 

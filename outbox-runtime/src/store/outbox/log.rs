@@ -24,7 +24,6 @@ use crate::{
         autocommit::{self, Plan},
     },
     event::{CAUSATION_HEADER, CORRELATION_HEADER, TENANT_HEADER, headers::tenant_prefix, is_shared_sequence},
-    sort,
 };
 
 /// How many events one statement of a listing examines, unless an index finds them.
@@ -364,7 +363,7 @@ pub(crate) async fn timeline(
     {
         events.extend(find(db, event_id).await?);
     }
-    sort::by_key(&mut events, |event| event.aggregate_sequence);
+    events.sort_by_key(|event| event.aggregate_sequence);
     Ok(events)
 }
 

@@ -23,7 +23,6 @@ use crate::{
         headers::{tenant_of, tenant_prefix},
         is_shared_sequence, names_of, sequence_id,
     },
-    sort,
 };
 
 const SELECT: &str = "SELECT timer_id, owner, name, aggregate_type, aggregate_id, aggregate_key, event_type, due_at";
@@ -264,7 +263,7 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
         let statement = dialect.statement(format!("{select} WHERE {condition} {lock}"), values);
         timers.extend(tx.query_all_raw(statement).await?.decode::<Timer>()?);
     }
-    sort::by_key(&mut timers, |timer| (timer.due_at, timer.timer_id));
+    timers.sort_by_key(|timer| (timer.due_at, timer.timer_id));
     Ok(timers)
 }
 

@@ -43,7 +43,6 @@ use crate::{
     recurring::Runner,
     seed,
     service::{Blueprint, start_runner},
-    sort,
     store::stepping::{self, Deadline},
     timers::fire_due,
 };
@@ -450,14 +449,14 @@ impl Engine {
                 deadlines.extend(stepping::saga_deadlines(db, saga.name()).await?);
             }
         }
-        sort::by_key(&mut deadlines, |deadline| self.recorder.rank(&deadline.subject));
+        deadlines.sort_by_cached_key(|deadline| self.recorder.rank(&deadline.subject));
         Ok(deadlines)
     }
 
     /// Handles due deadlines and deletes expired instances. Returns whether there were any.
     async fn poll_sagas(&mut self, deadlines: &[Deadline]) -> Result<bool, TestError> {
         let recorder = &self.recorder;
-        let sort = |keys: &mut [String]| sort::by_key(keys, |key| recorder.rank(key));
+        let sort = |keys: &mut [String]| keys.sort_by_cached_key(|key| recorder.rank(key));
         let mut handled = 0;
         for Instance { db, quota, sagas, shutdown, .. } in self.live_instances() {
             for saga in sagas {

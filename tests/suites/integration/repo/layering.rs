@@ -13,7 +13,7 @@ const MACROS: &str = "outbox-macros";
 
 /// A top-level module of the runtime may import modules of earlier layers only.
 const LAYERS: [&[&str]; 14] = [
-    &["clock", "sort", "task"],
+    &["clock", "task"],
     &["event", "fault", "seed", "settings"],
     &["telemetry", "saga", "backoff", "rate_limiter"],
     &["db"],

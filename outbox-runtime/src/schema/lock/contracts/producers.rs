@@ -18,7 +18,6 @@ use crate::{
         },
         samples::{Rejection, generate},
     },
-    sort,
 };
 
 /// The versions of one event type, according to one lock file or linked struct.
@@ -84,7 +83,7 @@ impl Producers {
     /// Takes the Rust names of the structs that this program emits.
     pub(super) fn new(type_names: impl Iterator<Item = &'static str>) -> Self {
         let mut linked: Vec<_> = type_names.filter_map(EventDescriptor::of_struct).map(|(event, _)| event).collect();
-        sort::by_key(&mut linked, |event| (event.rust_path, event.event_type));
+        linked.sort_by_key(|event| (event.rust_path, event.event_type));
         linked.dedup_by_key(|event| (event.rust_path, event.event_type));
         Self { linked, locked: Vec::new(), unconfirmed: Vec::new() }
     }

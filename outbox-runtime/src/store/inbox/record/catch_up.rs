@@ -6,10 +6,7 @@ use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
 use super::progress::ConsumerProgress;
-use crate::{
-    sort::CollectMap as _,
-    store::outbox::{history::Range, segments::Segment},
-};
+use crate::store::outbox::{history::Range, segments::Segment};
 
 /// The current or latest catch-up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +30,7 @@ pub(crate) struct CatchUp {
 impl CatchUp {
     /// Begins a catch-up on the logs with these producer IDs.
     pub(super) fn new(logs: impl Iterator<Item = String>) -> Self {
-        Self { logs: logs.map(|id| (id, None)).collect_map(), ..Self::default() }
+        Self { logs: logs.map(|id| (id, None)).collect(), ..Self::default() }
     }
 
     /// Returns the producer IDs of the logs.
@@ -132,7 +129,7 @@ impl CatchUp {
             let rest = (id == producer_id || self.has_log(&id)).then(Vec::new);
             (id, rest)
         });
-        *self = Self { logs: logs.collect_map(), is_repeated: true, measured_at: Some(measured_at), ..Self::default() };
+        *self = Self { logs: logs.collect(), is_repeated: true, measured_at: Some(measured_at), ..Self::default() };
     }
 
     /// Adds the `unread` events of a subscription to its log. If they are unknown, the whole log is read again.

@@ -8,10 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, stands_for_erasure},
-    sort::CollectMap as _,
-};
+use crate::event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, stands_for_erasure};
 
 /// The start of a consumer that processes every event.
 pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
@@ -164,7 +161,7 @@ impl Coverage {
     ) {
         self.add_aggregates(aggregates, now);
         *self = Self {
-            event_types: event_types.iter().map(|name| ((*name).to_owned(), now)).collect_map(),
+            event_types: event_types.iter().map(|name| ((*name).to_owned(), now)).collect(),
             aggregates: self.sequence_names(),
             ..Self::default()
         };
