@@ -1,8 +1,7 @@
 //! Command errors and exit codes.
 
-use std::error::Error;
-
 use outbox_runtime::BoxError;
+pub(super) use outbox_runtime::admin::unstable::error_chain;
 
 pub(super) const EXIT_FAILURE: u8 = 1;
 pub(super) const EXIT_USAGE: u8 = 2;
@@ -31,20 +30,4 @@ impl<E: Into<BoxError>> From<E> for CliError {
     fn from(error: E) -> Self {
         Self::Failed(error.into())
     }
-}
-
-/// Formats an error followed by its causes.
-pub(super) fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let message = cause.to_string();
-        // Some errors already include their cause.
-        if !text.ends_with(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        source = cause.source();
-    }
-    text
 }

@@ -33,7 +33,6 @@ const SECTIONS: [(&str, &str); 8] = [
     ("audit", "Audit log"),
 ];
 
-const MAX_ERROR_CHARS: usize = 2_000;
 /// The seconds between refreshes of a page that follows an action.
 pub(super) const FOLLOW_SECONDS: u8 = 1;
 /// The seconds between refreshes during an outage.
@@ -202,19 +201,6 @@ impl PageError {
         let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } (content) };
         (status, layout(None, "", title, refresh, &content)).into_response()
     }
-}
-
-/// Formats an error followed by its causes.
-pub(super) fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
-        // Some errors already include their cause.
-        if !text.ends_with(&cause) {
-            text.push_str(": ");
-            text.push_str(&cause);
-        }
-    }
-    text.chars().take(MAX_ERROR_CHARS).collect()
 }
 
 impl From<StoreError> for PageError {

@@ -1,6 +1,7 @@
 //! Shows payloads without disclosing redacted fields.
 
 use maud::{Markup, html};
+use outbox_runtime::admin::unstable::chain;
 use outbox_runtime::{
     Envelope,
     admin::unstable::{Finding, StoredError, catalogue, events::unparsed},
@@ -10,7 +11,7 @@ use serde_json::Value;
 
 use super::{
     html::message,
-    page::{Context, PageError, chain},
+    page::{Context, PageError},
 };
 
 /// Longer payloads are cut off, except in the editor.

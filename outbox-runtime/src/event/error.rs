@@ -127,10 +127,8 @@ pub(crate) fn excerpt(text: &str) -> Cow<'_, str> {
     format!("{start}…{end}").into()
 }
 
-const MAX_CHAIN_CHARS: usize = 2_000;
-
-/// Formats an error and its sources, separated by colons, for logging or storage. Truncates long messages.
-pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an error and its sources, separated by colons.
+pub fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(next) = cause {
@@ -142,8 +140,15 @@ pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
         }
         cause = next.source();
     }
+    text
+}
+
+const MAX_CHAIN_CHARS: usize = 2_000;
+
+/// Like [`error_chain`], but for a log, a table or a page. Truncates long messages.
+pub fn chain(error: &dyn std::error::Error) -> String {
     // PostgreSQL cannot store U+0000 in text.
-    text.chars().map(|c| if c == '\0' { '\u{fffd}' } else { c }).take(MAX_CHAIN_CHARS).collect()
+    error_chain(error).chars().map(|c| if c == '\0' { '\u{fffd}' } else { c }).take(MAX_CHAIN_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -68,8 +68,10 @@ pub(crate) use erase::{
     stands_for_erasure,
 };
 pub use erased::Erased;
+pub(crate) use error::excerpt;
 pub use error::{BoxError, DecodeError};
-pub(crate) use error::{chain, excerpt};
+#[doc(hidden)]
+pub use error::{chain, error_chain};
 #[cfg(feature = "_database")]
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};

@@ -29,7 +29,7 @@ pub use super::{
 pub use crate::{
     db::{is_behind_pooler, logged_error},
     event::{
-        StoredError,
+        StoredError, chain, error_chain,
         headers::{MISSED_HEADER, tenant_of, tenant_prefix},
         redacted_error,
     },
