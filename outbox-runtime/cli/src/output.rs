@@ -1,10 +1,10 @@
 //! Command output and formatting helpers.
 
-use std::{fmt::Write as _, time::Duration};
+use std::fmt::Write as _;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use comfy_table::{Table, presets::NOTHING};
-use outbox_runtime::admin::unstable::format_duration;
+pub(super) use outbox_runtime::admin::unstable::format_age;
 use serde_json::Value;
 
 /// The result of a command in both output formats.
@@ -81,12 +81,6 @@ pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>
         column.set_padding((0, 2));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
-}
-
-/// Formats a duration with its two largest units, such as `3m 5s`.
-pub(super) fn format_age(age: Duration) -> String {
-    let text = format_duration(Duration::from_secs(age.as_secs()));
-    text.split(' ').take(2).collect::<Vec<_>>().join(" ")
 }
 
 pub(super) fn format_elapsed(since: DateTime<Utc>) -> String {

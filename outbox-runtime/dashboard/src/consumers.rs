@@ -8,14 +8,14 @@ use axum::{
 use maud::{Markup, html};
 use outbox_runtime::admin::{
     self, ConsumerHealth, ConsumerProgress, ConsumerState, Schema,
-    unstable::{Finding, InboxPolicy, ParkedCount, shell_word},
+    unstable::{Finding, InboxPolicy, ParkedCount, format_age, shell_word},
     verify::Verdict,
 };
 use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{badge, duration, empty, event_count, instance_name, message, number, parked_event_url, table, time, url},
+    html::{badge, empty, event_count, instance_name, message, number, parked_event_url, table, time, url},
     page::{Context, FOLLOW_SECONDS, PageError, PageResult},
     payload::stored_error,
 };
@@ -84,7 +84,7 @@ pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
         td { (consumer.kind()) }
         td {
             (health_badge(consumer))
-            @if let Some(time) = consumer.stopped_for { " for " (duration(time)) }
+            @if let Some(time) = consumer.stopped_for { " for " (format_age(time)) }
             @if let Some(event_id) = halted_at(consumer) {
                 div { a href=(parked_event_url(&consumer.name, event_id)) { (consumer.progress.to_string()) } }
             } @else if consumer.is_projection || consumer.is_index || !is_live {
@@ -96,7 +96,7 @@ pub(super) fn summary(consumer: &ConsumerHealth) -> Markup {
         }
         td { (consumer.ready_instances()) " of " (consumer.instances.len()) }
         td { (consumer.lag.map_or("–".into(), number)) }
-        td { @if let Some(age) = consumer.last_progress { (duration(age)) " ago" } @else { "–" } }
+        td { @if let Some(age) = consumer.last_progress { (format_age(age)) " ago" } @else { "–" } }
     }
 }
 
@@ -121,9 +121,9 @@ pub(super) async fn show(
                 td {
                     (state_badge(instance.state))
                     @if let Some(problem) = &instance.problem { " " (problem) }
-                    @if let Some(age) = instance.quiet_for { " quiet for " (duration(age)) }
+                    @if let Some(age) = instance.quiet_for { " quiet for " (format_age(age)) }
                 }
-                td { (duration(instance.age)) " ago" }
+                td { (format_age(instance.age)) " ago" }
             }
         }
     };
@@ -134,7 +134,7 @@ pub(super) async fn show(
         @if let Some(transition) = transition {
             p.notice.note role="status" { "The consumer is " (transition) ". Its instances notice within a few seconds." }
         } @else if let Some(time) = consumer.paused_for {
-            p.notice.warning role="status" { "Paused for " (duration(time)) "." }
+            p.notice.warning role="status" { "Paused for " (format_age(time)) "." }
         }
         @if let Some(notice) = consumer.version_notice() { p.muted { (notice) } }
         @if let Some(reason) = &consumer.unbatched_reason {
@@ -161,7 +161,7 @@ pub(super) async fn show(
         (table(&SUMMARY, &html! { tr { (summary(consumer)) } }))
         (verification(consumer))
         @if let Some((age, error)) = &consumer.last_error {
-            p { "Last error, " (duration(*age)) " ago: " (stored_error(&context, error)) }
+            p { "Last error, " (format_age(*age)) " ago: " (stored_error(&context, error)) }
         }
         p {
             "Parked events: " (parked_badges(&parked)) " "

@@ -1,6 +1,6 @@
 //! Markup and formatting that several pages share. `maud` escapes all interpolated text.
 
-use std::{fmt::Display, time::Duration};
+use std::fmt::Display;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, PreEscaped, html};
@@ -85,15 +85,6 @@ pub(super) fn state_badge(state: &EventState) -> Markup {
 pub(super) fn time(time: DateTime<Utc>) -> Markup {
     let exact = time.to_rfc3339_opts(SecondsFormat::Millis, true);
     html! { time datetime=(exact) title=(exact) { (time.format("%Y-%m-%d %H:%M:%S")) " UTC" } }
-}
-
-pub(super) fn duration(duration: Duration) -> String {
-    match duration.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} d", seconds / 86_400),
-    }
 }
 
 /// Formats a count with thousands separators.

@@ -12,7 +12,7 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         repair::{Reason, Target},
-        unstable::{Finding, Severity, SlotState, Status, SubscriptionInfo, Throughput},
+        unstable::{Finding, Severity, SlotState, Status, SubscriptionInfo, Throughput, format_age},
     },
 };
 use serde::Deserialize;
@@ -20,7 +20,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::{
     consumers as health,
-    html::{badge, duration, empty, event_count, message, number, parked_event_url, table, time, url},
+    html::{badge, empty, event_count, message, number, parked_event_url, table, time, url},
     page::{Context, PageResult},
     payload::{Visibility, condition},
 };
@@ -188,11 +188,11 @@ fn summary(status: &Status, subscriptions: &[SubscriptionInfo]) -> Markup {
         div.tiles {
             @if status.uses_feed {
                 (tile("Largest backlog", number(largest_backlog), "subscriptions", false))
-                (tile("Oldest unread", oldest_unread.map_or("–".into(), duration), "subscriptions", false))
+                (tile("Oldest unread", oldest_unread.map_or("–".into(), format_age), "subscriptions", false))
             }
             @if status.producer_id.is_some() && !status.uses_only_feed() && !status.only_consumes {
                 (tile(pending_label, pending, "events?state=unpublished", false))
-                (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
+                (tile("Oldest pending", backlog.oldest.map_or("–".into(), format_age), "events?state=unpublished", false))
             }
             (count("Retrying", backlog.retrying() + retried_by_consumers, retrying_url))
             (count("Quarantined", quarantined, "parked"))
@@ -220,8 +220,8 @@ fn chart(title: &str, Throughput { window, by_age, .. }: &Throughput) -> Markup 
                 }
             }
             div.axis.muted {
-                span { (duration(*window)) " ago" }
-                span { "peak " (number(peak)) " per " (duration(Duration::from_secs(step))) }
+                span { (format_age(*window)) " ago" }
+                span { "peak " (number(peak)) " per " (format_age(Duration::from_secs(step))) }
                 span { "now" }
             }
         }
@@ -257,7 +257,7 @@ fn relays(status: &Status) -> Markup {
                         @else { (badge("good", "live")) }
                     }
                     td { (relay.lanes) " of " (status.lanes.len()) }
-                    td { (duration(relay.age)) " ago" }
+                    td { (format_age(relay.age)) " ago" }
                 }
             }
         }))
@@ -277,7 +277,7 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
                     td.muted colspan=(health::SUMMARY.len()) { "Not expected to run" }
                 }
                 td { (health::parked_badges(&parked)) }
-                td { (parked.iter().map(|group| group.oldest).max().map_or("–".into(), duration)) }
+                td { (parked.iter().map(|group| group.oldest).max().map_or("–".into(), format_age)) }
             }
         }
     };

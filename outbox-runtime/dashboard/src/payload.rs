@@ -1,10 +1,9 @@
 //! Shows payloads without disclosing redacted fields.
 
 use maud::{Markup, html};
-use outbox_runtime::admin::unstable::chain;
 use outbox_runtime::{
     Envelope,
-    admin::unstable::{Finding, StoredError, catalogue, events::unparsed},
+    admin::unstable::{Finding, StoredError, catalogue, chain, events::unparsed},
     event::{DecodeError, EventDescriptor, redacted},
 };
 use serde_json::Value;

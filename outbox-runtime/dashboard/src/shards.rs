@@ -9,14 +9,17 @@ use axum::{
 use maud::{Markup, html};
 use outbox_runtime::{
     StoreError,
-    admin::{self, unstable::Severity},
+    admin::{
+        self,
+        unstable::{Severity, format_age},
+    },
 };
 use sea_orm::DatabaseConnection;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
     database::Database,
-    html::{badge, duration, number, table},
+    html::{badge, number, table},
     page::document,
 };
 
@@ -98,7 +101,7 @@ async fn summarize(db: &DatabaseConnection) -> Result<Markup, StoreError> {
     Ok(html! {
         td { (state) }
         td { (number(backlog)) }
-        td { @if let Some(age) = oldest { (duration(age)) } }
+        td { @if let Some(age) = oldest { (format_age(age)) } }
         td { @if status.uses_broker() { (relays) } @else { "not used" } }
     })
 }

@@ -5,12 +5,12 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::html;
-use outbox_runtime::admin::{self, ConsumerHealth, ConsumerState, Schema};
+use outbox_runtime::admin::{self, ConsumerHealth, ConsumerState, Schema, unstable::format_age};
 use serde::Deserialize;
 
 use super::{
     consumers,
-    html::{badge, duration, empty, number, table},
+    html::{badge, empty, number, table},
     page::{Context, FOLLOW_SECONDS, PageError, PageResult},
 };
 
@@ -47,7 +47,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 td {
                     (subscription.consumer)
                     @if let Some(time) = subscription.protects_log_for {
-                        div.muted { "has protected the whole log from cleanup for " (duration(time)) }
+                        div.muted { "has protected the whole log from cleanup for " (format_age(time)) }
                     }
                 }
                 td {
@@ -64,7 +64,7 @@ pub(super) async fn list(Extension(context): Extension<Context>) -> PageResult {
                 }
                 td { (subscription.instances) }
                 td { (number(subscription.backlog)) }
-                td { (subscription.oldest.map_or("–".into(), duration)) }
+                td { (subscription.oldest.map_or("–".into(), format_age)) }
             }
         }
     };

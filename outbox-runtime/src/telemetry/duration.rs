@@ -20,6 +20,11 @@ pub fn format_duration(duration: Duration) -> String {
     if parts.is_empty() { "0s".to_owned() } else { parts.join(" ") }
 }
 
+/// Like [`format_duration`], but keeps only the two largest units, and no fraction of a second: `3m 5s`.
+pub fn format_age(age: Duration) -> String {
+    format_duration(Duration::from_secs(age.as_secs())).split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -30,5 +35,11 @@ mod tests {
         for text in ["0s", "3m 5s", "1day", "400days 23h 59m 59s 1ms 2us 3ns"] {
             assert_eq!(parse_duration(text).map(format_duration).as_deref(), Ok(text));
         }
+    }
+
+    #[test]
+    fn age_has_at_most_two_units() {
+        let ages = [999, 185_500, 93_784_000].map(|millis| format_age(Duration::from_millis(millis)));
+        assert_eq!(ages, ["0s", "3m 5s", "1day 2h"]);
     }
 }

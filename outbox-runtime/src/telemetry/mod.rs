@@ -10,7 +10,7 @@ mod quiet;
 mod shell;
 pub(crate) mod span;
 
-pub use duration::format_duration;
+pub use duration::{format_age, format_duration};
 pub use health::Health;
 pub use propagation::{correlated, in_reply_to, with_headers};
 pub(crate) use quiet::quiet;

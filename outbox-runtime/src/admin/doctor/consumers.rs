@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     alert,
-    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age, passed},
+    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, passed},
 };
 use crate::{
     admin::{repair::Reason, status::Status},
@@ -18,7 +18,7 @@ use crate::{
             overview::{FailingJob, ParkedCount},
         },
     },
-    telemetry::{format_duration, shell_word},
+    telemetry::{format_age, shell_word},
 };
 
 /// A dependency can ask for a delay of minutes.
@@ -126,7 +126,7 @@ pub(super) fn check_verification(consumer: &ConsumerHealth) -> Finding {
         return finding("verification", Severity::Note, format!("consumer `{name}` has not been verified"), &remedy);
     };
     let is_stale = age > MAX_VERIFICATION_AGE;
-    let age = format_duration(Duration::from_secs(age.as_secs()));
+    let age = format_age(age);
     let found = |result: &str| format!("consumer `{name}` {result}, as of {age} ago");
     let checked = match last.verdict {
         Verdict::Complete if is_stale => finding("verification", Severity::Note, found("has lost no events"), &remedy),

@@ -9,7 +9,7 @@ use crate::{
     admin::repair::Reason,
     db::StoreError,
     store::inbox::record::{ConsumerProgress, MAX_WAIT},
-    telemetry::{self, shell_word},
+    telemetry::{self, format_age, shell_word},
 };
 
 /// The delay after which publishing is considered stuck.
@@ -118,14 +118,6 @@ impl Finding {
         let parked_event = Some((name.to_owned(), *event_id));
         let halted = finding("consumers", Severity::Problem, found, &remedy).raising(alert::PROJECTION_HALTED, name);
         Some(Self { parked_event, ..halted })
-    }
-}
-
-pub(super) fn format_age(age: Duration) -> String {
-    match age.as_secs() {
-        seconds @ ..120 => count(seconds, "second"),
-        seconds @ ..7_200 => count(seconds / 60, "minute"),
-        seconds => count(seconds / 3_600, "hour"),
     }
 }
 

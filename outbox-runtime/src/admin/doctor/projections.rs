@@ -6,7 +6,7 @@ use sea_orm::DatabaseConnection;
 
 use super::{
     alert,
-    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding, format_age},
+    finding::{FAILING_THRESHOLD, Finding, Severity, count, finding},
 };
 use crate::{
     db::StoreError,
@@ -15,7 +15,7 @@ use crate::{
         outbox::history,
         stats::{consumers::ConsumerHealth, verify},
     },
-    telemetry::shell_word,
+    telemetry::{format_age, shell_word},
 };
 
 const MAX_PROJECTION_LAG: Duration = Duration::from_mins(5);

@@ -6,7 +6,7 @@ use chrono::SecondsFormat;
 
 use super::{
     alert,
-    finding::{Finding, STUCK_THRESHOLD, Severity, count, finding, format_age, passed},
+    finding::{Finding, STUCK_THRESHOLD, Severity, count, finding, passed},
 };
 use crate::{
     admin::status::Status,
@@ -18,6 +18,7 @@ use crate::{
             slots::{SlotInfo, SlotState},
         },
     },
+    telemetry::format_age,
 };
 
 /// A publishing delay that causes a warning. A healthy relay needs milliseconds.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::finding::{Finding, STUCK_THRESHOLD, Severity, finding, format_age, passed};
+use super::finding::{Finding, STUCK_THRESHOLD, Severity, finding, passed};
 use crate::{
     store::{
         inbox::{instances::ConsumerState, record::ConsumerProgress},
         stats::{consumers::ConsumerHealth, subscriptions::SubscriptionInfo},
     },
-    telemetry::shell_word,
+    telemetry::{format_age, shell_word},
 };
 
 /// A running consumer is reported once it has kept cleanup from deleting anything for this long.
@@ -23,7 +23,7 @@ pub(super) fn check_subscription(subscription: &SubscriptionInfo, health: Option
     let age = subscription.oldest.unwrap_or_default();
     let mut conditions = Vec::new();
     if *backlog > 0 {
-        conditions.push(format!("has a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs()));
+        conditions.push(format!("has a backlog of {backlog} events, the oldest from {} ago", format_age(age)));
     }
     let retention = if let Some(time) = protects_log_for {
         conditions.push(format!("has protected the whole log for {}", format_age(*time)));

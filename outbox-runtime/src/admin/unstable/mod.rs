@@ -49,5 +49,5 @@ pub use crate::{
             subscriptions::SubscriptionInfo,
         },
     },
-    telemetry::{format_duration, shell_word},
+    telemetry::{format_age, format_duration, shell_word},
 };

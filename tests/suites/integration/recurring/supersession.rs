@@ -180,7 +180,7 @@ async fn assert_is_reported(
     app.expect_problem("sweeper").advance(2 * MINUTE).await.unwrap();
     assert_eq!(problems(db).await, [""; 0]);
     app.expect_problem("sweeper").advance(MINUTE).await.unwrap();
-    assert_eq!(problems(db).await, ["job `sweep` of consumer `sweeper` has been failing for 2 minutes"]);
+    assert_eq!(problems(db).await, ["job `sweep` of consumer `sweeper` has been failing for 2m 30s"]);
     // The success has ended the report, so the next failures start another two minutes.
     app.expect_problem("sweeper").advance(4 * MINUTE).await.unwrap();
     assert_eq!(problems(db).await, [""; 0]);
