@@ -15,7 +15,7 @@ use crate::{
     event::redacted_error,
     notify::signal,
     store::outbox::firing::{self, DueTimer, IfLocked, Sequence},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// The range of the time between two polls. A repair in this process causes an early poll.
@@ -167,5 +167,5 @@ pub(crate) fn blame_timer(db: &DatabaseConnection, error: StoreError) -> Result<
 }
 
 async fn run_query<T>(query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
-    with_timeout(OPERATION_TIMEOUT, quiet(query)).await
+    with_timeout(OPERATION_TIMEOUT, without_logging(query)).await
 }

@@ -22,7 +22,7 @@ use crate::{
         outbox::log::LoggedEvent,
         stats::verify,
     },
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -154,21 +154,25 @@ pub async fn wait_for_consumer(
         // A new consumer has not stored its aggregates yet.
         if !has_started
             && let Some(entry) =
-                with_timeout(limit(), quiet(registry::find_in(&ConnectionRef::pool(db), consumer))).await?
+                with_timeout(limit(), without_logging(registry::find_in(&ConnectionRef::pool(db), consumer))).await?
         {
-            if with_timeout(limit(), quiet(lookup::is_filtered(db, &entry.record, event_id))).await? {
+            if with_timeout(limit(), without_logging(lookup::is_filtered(db, &entry.record, event_id))).await? {
                 return Ok(Consumption::Unhandled);
             }
             (can_halt, is_index) = (entry.record.keeps_feed_order(), entry.record.is_index());
             (name, has_started) = (entry.name, entry.record.stage() != Stage::New);
         }
         // This is read first, because the projection may apply the event and then halt at a later one.
-        let halt = if can_halt { with_timeout(limit(), quiet(halts::first_failure(db, &name))).await? } else { None };
-        let query = quiet(lookup::find(db, &name, event_id));
+        let halt = if can_halt {
+            with_timeout(limit(), without_logging(halts::first_failure(db, &name))).await?
+        } else {
+            None
+        };
+        let query = without_logging(lookup::find(db, &name, event_id));
         let mut state = Consumption::from(with_timeout(limit(), query).await?);
         if is_index
             && state == Consumption::Applied
-            && with_timeout(limit(), quiet(is_sending(db, &name, &mut marked_by))).await?
+            && with_timeout(limit(), without_logging(is_sending(db, &name, &mut marked_by))).await?
         {
             (state, has_checked_expiry) = (Consumption::TimedOut, true);
         }
@@ -182,7 +186,7 @@ pub async fn wait_for_consumer(
         // Most waits end early, and so avoid these queries.
         if state == Consumption::TimedOut && !has_checked_expiry && (is_last || started.elapsed() >= EARLY_PERIOD) {
             has_checked_expiry = true;
-            let query = quiet(has_expired(db, &name, event_id));
+            let query = without_logging(has_expired(db, &name, event_id));
             if StoreError::unless_denied(with_timeout(limit(), query).await)? == Some(true) {
                 return Ok(Consumption::Expired);
             }

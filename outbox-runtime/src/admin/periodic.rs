@@ -19,7 +19,7 @@ use crate::{
         inbox::registry::{Entry, Registry},
         outbox::producer,
     },
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// Polling lets a process that restarts more often than the interval find that a verification is due.
@@ -79,7 +79,7 @@ pub(crate) async fn run(targets: Vec<Target>, interval: Duration, shutdown: Canc
             tokio::time::sleep(interval.min(MAX_POLL_INTERVAL)).await;
             for target in &targets {
                 let consumer = target.consumer.as_str();
-                match quiet(target.verify_if_due(interval)).await {
+                match without_logging(target.verify_if_due(interval)).await {
                     Ok(Some(Verdict::Lost)) => tracing::error!(consumer, "verification found lost events"),
                     Ok(_) => {}
                     Err(error) => tracing::error!(consumer, error = chain(&error), "verification failed"),

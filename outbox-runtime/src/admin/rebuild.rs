@@ -22,7 +22,7 @@ use crate::{
         states::{Kind, Refusal},
         versions::Fleet,
     },
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 /// How long the instances may retry an event before the rebuild counts as halted.
@@ -308,7 +308,7 @@ impl<'a> Watch<'a> {
             let backend = self.db.get_database_backend();
             let mut delays = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
             loop {
-                match quiet(self.poll().boxed()).await {
+                match without_logging(self.poll().boxed()).await {
                     Ok(Some(report)) => return Ok(report),
                     Ok(None) => {}
                     Err(RebuildError::Store(error))

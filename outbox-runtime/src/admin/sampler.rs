@@ -23,7 +23,7 @@ use crate::{
         parked_event::Reason,
         stats::{consumers::ConsumerHealth, database, overview, slots::SlotState},
     },
-    telemetry::{metrics as names, quiet},
+    telemetry::{metrics as names, without_logging},
 };
 
 /// Updates the [gauges](crate::metrics) for findings, the backlog, consumers, sagas, slots and table sizes.
@@ -71,7 +71,7 @@ impl Sampler {
     /// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
     pub async fn sample(&self) -> Result<(), StoreError> {
         let mut outcome = Outcome { sampler: self, has_failed: true };
-        let result = quiet(self.sample_tables()).await;
+        let result = without_logging(self.sample_tables()).await;
         outcome.has_failed = result.is_err();
         drop(outcome);
         result

@@ -37,7 +37,7 @@ use crate::{
             verify::now,
         },
     },
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -202,13 +202,13 @@ fn run<'a>(
         let remaining = || timeout.saturating_sub(started.elapsed());
         let limit = || remaining().max(MIN_QUERY_TIMEOUT);
         let mut delays = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        let mut wait = with_timeout(limit(), quiet(Wait::start(db, outbox, name))).await?;
-        while !with_timeout(limit(), quiet(wait.advance())).await? {
+        let mut wait = with_timeout(limit(), without_logging(Wait::start(db, outbox, name))).await?;
+        while !with_timeout(limit(), without_logging(wait.advance())).await? {
             if let Some(mismatch) = wait.mismatch.take().filter(|found| found.is_stuck() || found.awaited.is_some()) {
                 return Err(WaitError::Waiting { name: name.to_owned(), reason: mismatch.describe(name) });
             }
             if remaining().is_zero() {
-                return Err(with_timeout(limit(), quiet(wait.explain())).await?);
+                return Err(with_timeout(limit(), without_logging(wait.explain())).await?);
             }
             sleep(delays.next().min(remaining())).await;
         }

@@ -57,7 +57,7 @@ use crate::{
         },
         outbox::append::{NewEvent, append},
     },
-    telemetry::{chain, metrics, propagation, quiet, shell_word},
+    telemetry::{chain, metrics, propagation, shell_word, without_logging},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -254,7 +254,7 @@ impl AnySagaRunner for SagaRunner {
             if let Some(retention) = self.saga.retention()
                 && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
             {
-                handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
+                handled += without_logging(self.store.delete_expired(db, retention, BATCH)).await?;
             }
             Ok(handled)
         })
@@ -561,8 +561,8 @@ impl SagaRunner {
     ) -> Result<u64, StoreError> {
         let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return Ok(0) };
         let mut keys = match timer {
-            Timer::Instance => quiet(self.store.due(db, BATCH)).await?,
-            Timer::Buffer => quiet(self.buffer.due(db, BATCH)).await?,
+            Timer::Instance => without_logging(self.store.due(db, BATCH)).await?,
+            Timer::Buffer => without_logging(self.buffer.due(db, BATCH)).await?,
         };
         let mut handled = 0;
         drop(connection);

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     db::with_deadlines,
     store::outbox::subscriptions,
-    telemetry::quiet,
+    telemetry::without_logging,
     transport::{ConsumerInfo, Incoming, Lag, LagFuture, Source, SourceError, Subscription},
 };
 
@@ -93,7 +93,7 @@ impl Source for DatabaseSource {
         }
         Some(Box::pin(async move {
             // The query must not keep its connection if the caller stops polling.
-            let query = crate::task::spawn(async move { quiet(subscriptions::lag(&db, subscription)).await });
+            let query = crate::task::spawn(async move { without_logging(subscriptions::lag(&db, subscription)).await });
             let result = AbortOnDropHandle::new(query).await.map_err(SourceError::unavailable)?;
             result.map(|events| Lag::new(events, false)).map_err(SourceError::unavailable)
         }))

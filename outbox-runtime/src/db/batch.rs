@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use super::{context::PoolContext, deadline::with_deadlines, error::StoreError};
-use crate::telemetry::{chain, quiet};
+use crate::telemetry::{chain, without_logging};
 
 /// How long a batch accepts requests.
 const WINDOW: Duration = Duration::from_millis(15);
@@ -69,7 +69,7 @@ fn open<R: Request>(db: &DatabaseConnection) -> mpsc::Sender<Item<R>> {
     let closes_at = now + WINDOW;
     *latest = Some(OpenBatch { closes_at, sender: sender.clone() });
     drop(latest);
-    crate::task::spawn(with_deadlines(quiet(answer::<R>(db.clone(), batcher, items, closes_at))));
+    crate::task::spawn(with_deadlines(without_logging(answer::<R>(db.clone(), batcher, items, closes_at))));
     sender
 }
 

@@ -35,7 +35,7 @@ use super::{
     context::{PoolContext, PoolRef},
     pool::{PoolInfo, Usage},
 };
-use crate::{backoff::Backoff, telemetry::quiet};
+use crate::{backoff::Backoff, telemetry::without_logging};
 
 /// Enough for a read, a completion and a renewal at the same time.
 const MAX_CONNECTIONS: u32 = 3;
@@ -345,7 +345,7 @@ where
         let read = || {
             let (acquire, query) = (self.application.acquire(), self.query);
             // The query must not be cancelled with its caller. See `deadline::applies_to`.
-            let task = crate::task::spawn(quiet(async move {
+            let task = crate::task::spawn(without_logging(async move {
                 let mut connection = timeout(ACQUIRE_TIMEOUT, acquire).await.ok()?.ok()?;
                 let Ok(rows) = timeout(PING_TIMEOUT, query(&mut connection)).await else {
                     connection.close_on_drop();
@@ -437,7 +437,7 @@ impl RelayPool {
             .test_before_acquire(false)
             .after_release(move |connection, _| {
                 Box::pin(async move {
-                    let reply = timeout(PING_TIMEOUT, quiet(ping(connection))).await;
+                    let reply = timeout(PING_TIMEOUT, without_logging(ping(connection))).await;
                     // Unlike an error, `false` closes the connection gracefully. See `deadline::applies_to`.
                     reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
                 })
@@ -479,7 +479,7 @@ impl RelayPool {
             tokio::select! {
                 () = parent.close_event() => {}
                 () = users.closed() => {}
-                ((), ()) = quiet(open) => {}
+                ((), ()) = without_logging(open) => {}
                 () = follow_options => {}
             }
             join(usual.close(), single.close()).await;

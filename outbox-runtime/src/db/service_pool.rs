@@ -30,7 +30,7 @@ use super::{
     dedicated::{Dedicated, RelayPool},
     pool::Usage,
 };
-use crate::telemetry::quiet;
+use crate::telemetry::without_logging;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -66,7 +66,7 @@ impl ServicePool {
         let (sender, waiting_since) = watch::channel(None);
         let monitor = single.is_some().then(|| {
             let pings = monitor(db.clone(), Arc::clone(&ping_wanted), sender);
-            AbortOnDropHandle::new(crate::task::spawn(with_deadlines(quiet(pings))))
+            AbortOnDropHandle::new(crate::task::spawn(with_deadlines(without_logging(pings))))
         });
         Self {
             application: db.clone(),

@@ -29,7 +29,7 @@ use super::{
     autocommit, classify::is_outage, context::PoolContext, deadline::with_deadlines, dialect::Dialect,
     error::StoreError, failover, row::Row as _, service_pool::ServicePool, tick,
 };
-use crate::telemetry::{chain, quiet};
+use crate::telemetry::{chain, without_logging};
 
 /// How long after its period a probe still waits for a reading.
 const MAX_DELAY: Duration = Duration::from_millis(750);
@@ -135,7 +135,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn run(db: DatabaseConnection, slots: Arc<Mutex<Slots>>, sender: watch::Sender<Readings>) -> BoxFuture<'static, ()> {
-    Box::pin(with_deadlines(quiet(async move {
+    Box::pin(with_deadlines(without_logging(async move {
         let Ok(dialect) = Dialect::of(&db) else { return };
         let (mut read_at, mut failures) = (Instant::now(), 0_u64);
         loop {

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::{StoreError, failover::POSTGRES_READ_ONLY, with_timeout},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 const APPLICATION_NAME: &str = "outbox listener";
@@ -91,7 +91,7 @@ impl Listener {
     async fn run(mut self) {
         let mut backoff = reconnect_backoff();
         loop {
-            let Err(error) = quiet(self.listen()).await;
+            let Err(error) = without_logging(self.listen()).await;
             let reason = chain(&error);
             let previous = self.state.borrow().status.clone();
             if previous == Notifications::Working {

@@ -18,7 +18,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::{RelayPool, StoreError, with_timeout},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 const APPLICATION_NAME: &str = "outbox notifier";
@@ -109,7 +109,7 @@ impl Sender {
     }
 
     async fn send(&mut self, notifications: &[Notification]) -> Result<(), StoreError> {
-        let result = with_timeout(TIMEOUT, quiet(self.try_send(notifications))).await;
+        let result = with_timeout(TIMEOUT, without_logging(self.try_send(notifications))).await;
         // The schema may have been recreated.
         if result.is_err() {
             self.channel = None;

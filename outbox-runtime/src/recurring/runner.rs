@@ -22,7 +22,7 @@ use crate::{
         },
         stats::verify,
     },
-    telemetry::{chain, propagation, quiet},
+    telemetry::{chain, propagation, without_logging},
     timers::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL, OPERATION_TIMEOUT, STOP_TIMEOUT, blame_timer, pause},
 };
 
@@ -163,7 +163,7 @@ impl Runner {
         while !shutdown.is_cancelled() {
             let repairs = signals.borrow().repairs;
             let polled_at = Instant::now();
-            let result = with_timeout(OPERATION_TIMEOUT, quiet(self.poll(Mode::Fire))).await;
+            let result = with_timeout(OPERATION_TIMEOUT, without_logging(self.poll(Mode::Fire))).await;
             let failure = result.as_ref().err().filter(|_| !is_blocked_by_handler(&self.declaration.db));
             if let Some(error) = failure
                 && !is_failing

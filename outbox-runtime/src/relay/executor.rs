@@ -31,7 +31,7 @@ use crate::{
             pending, subscriptions,
         },
     },
-    telemetry::{metrics, quiet, span},
+    telemetry::{metrics, span, without_logging},
     transport::{PublishError, Publisher, publish_with_timeout},
 };
 
@@ -274,7 +274,7 @@ impl Executor {
 }
 
 async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
-    with_timeout(timeout, quiet(query)).await
+    with_timeout(timeout, without_logging(query)).await
 }
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.

@@ -36,7 +36,7 @@ use crate::{
         outbox::{fanout, feed_writer, local_types, subscriptions::feed_state},
         stats::database,
     },
-    telemetry::{Health, quiet},
+    telemetry::{Health, without_logging},
     timers,
     transport::{BoxPublisher, Publisher},
 };
@@ -474,7 +474,7 @@ impl RelayBuilder {
 
         let RelayPool { db, single, in_use, closed: pool_closed } = RelayPool::new(&self.db);
         let lanes = check_outbox(&db).await?;
-        let schemas = quiet(pin_schemas(&db)).await?;
+        let schemas = without_logging(pin_schemas(&db)).await?;
         let mut destination = publisher.destination();
         if let Some(name) = config.broker_name.clone() {
             destination = destination.identified_by(move || std::future::ready(Ok(Some(name.clone()))));
@@ -483,7 +483,7 @@ impl RelayBuilder {
         local_types::declare(&db).await?;
         let identity = Arc::new(IdentityCheck::new(db.clone(), config.outbox_name.clone(), destination));
         claim_outbox(&db, &identity, config.is_beside_feed).await?;
-        config.database = quiet(database::label(&db)).await?;
+        config.database = without_logging(database::label(&db)).await?;
         let cleanup = config.retention.runner(&db, CleanupTask::log(&db)?.for_relay(id.clone(), lease)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::error::SERVICE_REMEDY;
 use crate::{
     store::outbox::owner::{self, Profile},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
     transport::{Destination, PublishError},
 };
 
@@ -124,7 +124,7 @@ impl IdentityCheck {
         if let Some(identity) = self.profile().identity {
             return Ok(Some(identity));
         }
-        quiet(owner::identity(&self.db)).await.map_err(|error| chain(&error))
+        without_logging(owner::identity(&self.db)).await.map_err(|error| chain(&error))
     }
 
     /// Records `identity`, or describes its conflict with the recorded one.
@@ -135,7 +135,7 @@ impl IdentityCheck {
             return Ok(None);
         }
         self.lock().identity = None;
-        if let Some(problem) = quiet(profile.claim_outbox(&self.db)).await.map_err(|error| chain(&error))? {
+        if let Some(problem) = without_logging(profile.claim_outbox(&self.db)).await.map_err(|error| chain(&error))? {
             return Ok(Some(format!("{problem}; {SERVICE_REMEDY}")));
         }
         *self.lock() = profile;

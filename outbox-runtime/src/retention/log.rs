@@ -21,7 +21,7 @@ use crate::{
         quiet::PROMISE,
         stats::database,
     },
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// How often the advertisement is checked, because a failover can lose it.
@@ -59,7 +59,7 @@ impl LogRetention {
             return Ok(None);
         };
         let mut runner = CleanupRunner::new(task, retention_ms, self.cleanup);
-        runner.database = quiet(database::label(db)).await?;
+        runner.database = without_logging(database::label(db)).await?;
         Ok(Some(runner))
     }
 
@@ -110,5 +110,6 @@ async fn keep_advertised(mut probe: Probe, policy: Retention) {
 }
 
 async fn advertise(db: &DatabaseConnection, policy: Retention) -> Result<(), StoreError> {
-    with_timeout(WRITE_TIMEOUT, quiet(Box::pin(advertise_retention(db, policy.retention_ms(), PROMISE)))).await
+    with_timeout(WRITE_TIMEOUT, without_logging(Box::pin(advertise_retention(db, policy.retention_ms(), PROMISE))))
+        .await
 }

@@ -15,7 +15,7 @@ use crate::{
         migrations::{Schema, check_revision},
         outbox::debezium,
     },
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 /// Three times Kafka Connect's default `offset.flush.interval.ms`.
@@ -39,9 +39,9 @@ pub(super) async fn run(
     let is_log = lease.task.is_log();
     let mut horizon = None;
     if is_log {
-        quiet(check_revision(lease.db(), Schema::Outbox)).await?;
+        without_logging(check_revision(lease.db(), Schema::Outbox)).await?;
         // If the queue's rows were hidden, every event would appear to be published.
-        quiet(Schema::Outbox.check_settings(lease.db())).await?;
+        without_logging(Schema::Outbox.check_settings(lease.db())).await?;
         horizon = await_connector(lease, shutdown).await?;
     }
     let quota = (!is_log).then(|| PoolQuota::of(lease.db()));
@@ -61,9 +61,9 @@ pub(super) async fn run(
         let batch = if is_log {
             // A projection can register during the pass.
             check_projections(lease.db()).await?;
-            quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
+            without_logging(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
         } else {
-            quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?
+            without_logging(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?
         };
         let ids = batch.deletable;
         let deleted = if ids.is_empty() {
@@ -71,9 +71,9 @@ pub(super) async fn run(
         } else {
             reach(FaultPoint::DuringCleanup).await.map_err(StoreError::from)?;
             if is_log {
-                quiet(log::delete(lease, retention_ms, &ids)).await?
+                without_logging(log::delete(lease, retention_ms, &ids)).await?
             } else {
-                quiet(inbox::delete(lease, retention_ms, &ids)).await?
+                without_logging(inbox::delete(lease, retention_ms, &ids)).await?
             }
         };
         drop(connection);
@@ -98,7 +98,7 @@ pub(super) async fn run(
 async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken) -> Result<Option<i64>, CleanupError> {
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     let mut start = None;
-    while let Some(state) = quiet(debezium::connector_state(lease.db())).await? {
+    while let Some(state) = without_logging(debezium::connector_state(lease.db())).await? {
         let (sender, position, horizon) = *start.get_or_insert((state.sender, state.position, state.horizon));
         let problem = if !state.has_publication {
             "has an altered or missing publication; stop the connector and run `outbox debezium enable` again"
@@ -125,12 +125,12 @@ async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken)
 
 /// Fails if a projection needs the log in `db` for its rebuilds.
 pub(super) async fn check_projections(db: &DatabaseConnection) -> Result<(), CleanupError> {
-    match quiet(projections::keeping_log(db)).await?.into_iter().next() {
+    match without_logging(projections::keeping_log(db)).await?.into_iter().next() {
         Some(name) => Err(CleanupError::KeptForProjection(name)),
         None => Ok(()),
     }
 }
 
 async fn renew(lease: &CleanupLease<'_>) -> Result<(), CleanupError> {
-    if quiet(lease.renew()).await? { Ok(()) } else { Err(CleanupError::LeaseLost) }
+    if without_logging(lease.renew()).await? { Ok(()) } else { Err(CleanupError::LeaseLost) }
 }

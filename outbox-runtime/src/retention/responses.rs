@@ -18,7 +18,7 @@ use super::config::CleanupConfig;
 use crate::{
     db::{StoreError, dialect::millis, with_timeout},
     store::outbox::idempotency::{self, Timeline},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ fn due_until(timeline: Timeline, retention: Duration) -> Option<DateTime<Utc>> {
 }
 
 async fn run_query<T>(query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
-    with_timeout(OPERATION_TIMEOUT, quiet(query)).await
+    with_timeout(OPERATION_TIMEOUT, without_logging(query)).await
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::{
         },
         stats::subscriptions,
     },
-    telemetry::{chain, metrics, quiet},
+    telemetry::{chain, metrics, without_logging},
 };
 
 /// Keeps cleanup from competing with a relay's first queries.
@@ -138,13 +138,13 @@ impl CleanupRunner {
         let idle_interval = self.config.idle_interval();
         let retention_ms = if !self.inherits {
             Some(self.retention_ms)
-        } else if quiet(inbox::has_expired(reader, inherited::MIN_RETENTION_MS)).await? {
-            quiet(Box::pin(inherited::retention_ms(reader.db(), reader.name(), self.of_service))).await?
+        } else if without_logging(inbox::has_expired(reader, inherited::MIN_RETENTION_MS)).await? {
+            without_logging(Box::pin(inherited::retention_ms(reader.db(), reader.name(), self.of_service))).await?
         } else {
             None
         };
         let Some(retention_ms) = retention_ms else { return Ok(idle_interval) };
-        let state = quiet(reader.load_or_create()).await?;
+        let state = without_logging(reader.load_or_create()).await?;
         let retained_forever = is_forever(state.longest_retention_ms);
         reporter.update(|status| status.retained_forever = retained_forever);
         let available_in = state.due_in.max(state.lease_remaining);
@@ -156,15 +156,15 @@ impl CleanupRunner {
         }
         // The first pass on the log reports a mistake in the deployment, long before an event expires.
         let is_needed = if reader.is_log() {
-            *is_first || quiet(log::needs_pass(reader, retention_ms.max(state.longest_retention_ms))).await?
+            *is_first || without_logging(log::needs_pass(reader, retention_ms.max(state.longest_retention_ms))).await?
         } else {
-            quiet(inbox::has_expired(reader, retention_ms)).await?
+            without_logging(inbox::has_expired(reader, retention_ms)).await?
         };
         if !is_needed {
             reporter.update(|status| (status.passes, status.kept) = (status.passes + 1, 0));
             return Ok(idle_interval);
         }
-        if let Some(lease) = quiet(self.task.claim(&state)).await? {
+        if let Some(lease) = without_logging(self.task.claim(&state)).await? {
             *is_first = false;
             self.run_pass(lease, &state, retention_ms, shutdown, reporter).await;
         }
@@ -196,7 +196,8 @@ impl CleanupRunner {
         let result = pass::run(&lease, retention_ms, self.config, shutdown, on_batch).await;
 
         if state.may_warn
-            && let Err(error) = quiet(Box::pin(warn_about_kept_events(&lease, state, retention_ms, &result))).await
+            && let Err(error) =
+                without_logging(Box::pin(warn_about_kept_events(&lease, state, retention_ms, &result))).await
         {
             self.report_failure(reporter, "failed to check which consumers keep expired events", &error);
         }
@@ -207,7 +208,7 @@ impl CleanupRunner {
                 Ok(true) | Err(CleanupError::KeptForProjection(_)) if counted == 0 => self.config.idle_interval(),
                 _ => self.config.interval,
             };
-            if let Err(error) = quiet(lease.release(due_in)).await {
+            if let Err(error) = without_logging(lease.release(due_in)).await {
                 let context = "failed to release the cleanup lease; waiting for it to expire";
                 self.report_failure(reporter, context, &error);
             }

@@ -6,14 +6,14 @@ mod health;
 #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "exported only with the `metrics` feature"))]
 pub mod metrics;
 pub(crate) mod propagation;
-mod quiet;
 mod shell;
 pub(crate) mod span;
+mod without_logging;
 
 pub use duration::{format_age, format_duration};
 pub use health::Health;
 pub use propagation::{correlated, in_reply_to, with_headers};
-pub(crate) use quiet::quiet;
 pub use shell::shell_word;
+pub(crate) use without_logging::without_logging;
 
 pub(crate) use crate::event::chain;

@@ -22,7 +22,7 @@ use crate::{
     },
     db::{Probe, StoreError, Tx, is_invalid_data, read_committed},
     event::{BoxError, DecodeError, Envelope, ErrorKind, StoredError},
-    telemetry::{chain, quiet, shell_word},
+    telemetry::{chain, shell_word, without_logging},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
@@ -120,7 +120,7 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
     let warn = move |error: &StoreError| {
         tracing::warn!(consumer = &**name, error = chain(error), "failed to clear erased or expired data; retrying");
     };
-    Box::pin(quiet(async move {
+    Box::pin(without_logging(async move {
         let mut delay = FIRST_POLL;
         let mut probe = Probe::new(db, POLL_INTERVAL);
         probe.set(store.erasures.watch());

@@ -30,7 +30,7 @@ use crate::{
     },
     event::Envelope,
     store::inbox::instances::{HEARTBEAT_INTERVAL, LIVENESS_PROBE},
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 const MAX_CRASHES: usize = 3;
@@ -48,7 +48,7 @@ pub(crate) fn detect(instance: &Instance) -> BoxFuture<'_, Result<(), Abort>> {
 /// Repeats the search after the liveness probe. Then removes finished events from the row until `stop` is cancelled.
 pub(crate) fn maintain<'a>(instance: &'a Instance, stop: &'a CancellationToken) -> BoxFuture<'a, ()> {
     let Instance { name, db, store, .. } = instance;
-    Box::pin(quiet(async move {
+    Box::pin(without_logging(async move {
         if timeout(LIVENESS_PROBE, stop.cancelled()).await.is_err()
             && let Ok(mut peers) = store.heartbeat.peers(db).await
         {

@@ -48,7 +48,7 @@ use crate::{
         outbox::subscriptions,
         row_security::Restriction,
     },
-    telemetry::{chain, quiet, span},
+    telemetry::{chain, span, without_logging},
 };
 
 /// How often the table is checked without a delivery. Only a former holder of the lease can have marked documents then.
@@ -278,7 +278,7 @@ impl Sender {
                 if timeout(BACKLOG_INTERVAL, stop.cancelled()).await.is_ok() {
                     return Ok(());
                 }
-                lag = quiet(subscriptions::lag(feed, subscription)).await?;
+                lag = without_logging(subscriptions::lag(feed, subscription)).await?;
             }
         }
         self.commit(Change::Discarded, &[]).await.map(drop)
@@ -294,7 +294,7 @@ impl Sender {
     async fn send_marked(&mut self, is_retry: bool, size: usize) -> Result<Step, StoreError> {
         let Instance { db, store, quota, .. } = &*self.instance;
         let connection = quota.acquire().await;
-        let mut rows = quiet(store.documents.next(db, is_retry, size)).await?;
+        let mut rows = without_logging(store.documents.next(db, is_retry, size)).await?;
         drop(connection);
         let next_in = rows.first().map_or(Duration::MAX, |row| row.due_in);
         rows.retain(|row| row.due_in.is_zero());
@@ -507,7 +507,7 @@ impl Sender {
         entry.record.index.set_fill(Some(next));
         entry.record.index.record_success();
         let connection = quota.acquire().await;
-        let written = quiet(store.registry.try_write_with_next_version(db, entry)).await?;
+        let written = without_logging(store.registry.try_write_with_next_version(db, entry)).await?;
         drop(connection);
         Ok(written.map(|entry| self.keep(entry)).is_some())
     }

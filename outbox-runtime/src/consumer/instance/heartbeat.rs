@@ -27,7 +27,7 @@ use crate::{
         inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, InstanceRow, Report},
         quiet::{Company, Promise, Quietness},
     },
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// How often the status is checked for a change that is worth an early heartbeat. This needs no query.
@@ -173,7 +173,7 @@ impl<'a> Heartbeat<'a> {
                 due_at = due_at.min(Instant::now() + LOCKED_DELAY);
             } else if mem::take(&mut must_challenge) {
                 // After a failure, the watch shows the quiet row again.
-                let _ = with_timeout(interval / 2, quiet(store.heartbeat.challenge_peers(probe.db()))).await;
+                let _ = with_timeout(interval / 2, without_logging(store.heartbeat.challenge_peers(probe.db()))).await;
             }
         }
     }
@@ -195,7 +195,7 @@ impl<'a> Heartbeat<'a> {
     /// Tries to make the row quiet. After a failure, the ordinary heartbeat that follows reports the error.
     async fn promise(&self, promise: Promise, quietness: &mut Quietness, probe: &mut Probe) {
         let Instance { config, store, presence, .. } = self.instance;
-        let write = quiet(store.heartbeat.promise(probe.db(), promise, config.lease));
+        let write = without_logging(store.heartbeat.promise(probe.db(), promise, config.lease));
         let is_written = with_timeout(CHECK_INTERVAL, write).await.unwrap_or(false);
         quietness.finish_promise(is_written.then(|| Instant::now() + tick::align_write(tick::CHORE_INTERVAL)));
         if is_written {
@@ -227,7 +227,7 @@ impl<'a> Heartbeat<'a> {
     /// Ignores the pool's quota, so that slow handlers cannot make the instance appear dead.
     async fn write(&mut self, report: &Report, is_shared: bool) -> bool {
         let Instance { name, db, status, presence, .. } = self.instance;
-        let result = quiet(store_report(self.instance, self.pool.as_deref(), report, is_shared)).await;
+        let result = without_logging(store_report(self.instance, self.pool.as_deref(), report, is_shared)).await;
         match &result {
             Ok(true) => presence.record_heartbeat(Instant::now()),
             Err(error) if !is_blocked_by_handler(db) => {

@@ -56,7 +56,7 @@ use crate::{
         outbox::subscriptions,
         stats::database,
     },
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
     transport::{BoxSource, ConsumerInfo, StartFrom},
 };
 
@@ -295,7 +295,7 @@ impl<'a> Lifecycle<'a> {
         let mut kept = TurnState::default();
         loop {
             let limit = UNRESPONSIVE_AFTER.min(config.shutdown_timeout);
-            let prepared = self.instance.finish_within(limit, quiet(self.prepare(reader, &mut kept))).await;
+            let prepared = self.instance.finish_within(limit, without_logging(self.prepare(reader, &mut kept))).await;
             let result = match prepared.unwrap_or(Ok(Role::IDLE)) {
                 Ok(role) => {
                     drop(outage.take());
@@ -616,7 +616,7 @@ impl<'a> Lifecycle<'a> {
             let log = reader.log();
             let watch = async {
                 if record.can_be_superseded() {
-                    quiet(self.watch(&record, log.as_ref())).await;
+                    without_logging(self.watch(&record, log.as_ref())).await;
                 } else {
                     pending::<()>().await;
                 }
@@ -656,7 +656,7 @@ impl<'a> Lifecycle<'a> {
             let (source, feed) = catch_up::start(self.instance, logs, record);
             let mut reader = Reader::new(Box::new(source), self.instance.status.clone(), self.instance.db.clone());
             let stop = self.instance.shutdown.child_token();
-            Ok(self.work_during(&mut reader, record, &stop, quiet(feed)).await?.unwrap_or(Ok(()))?)
+            Ok(self.work_during(&mut reader, record, &stop, without_logging(feed)).await?.unwrap_or(Ok(()))?)
         })
     }
 

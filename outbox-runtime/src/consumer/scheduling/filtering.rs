@@ -18,7 +18,7 @@ use crate::{
         record::{Record, Wait},
         registry::Entry,
     },
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// Reads the record. If one of `events` has a handler after all, or waits for a newer release, adds its aggregate
@@ -63,7 +63,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
         };
         Ok(store.registry.update(db, &add).await?.record)
     };
-    match with_timeout(UNRESPONSIVE_AFTER, quiet(query)).await {
+    match with_timeout(UNRESPONSIVE_AFTER, without_logging(query)).await {
         Ok(record) if instance.config.has_version_of(&record) => Some(Box::new(record)),
         // The turn is about to end, and the version that owns the tables may need these events.
         Ok(_) => {

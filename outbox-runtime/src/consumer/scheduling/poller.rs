@@ -19,7 +19,7 @@ use crate::{
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
     db::{Probe, StoreError, is_blocked_by_handler, tick},
-    telemetry::{chain, quiet},
+    telemetry::{chain, without_logging},
 };
 
 /// The delay between polls while no retry is scheduled. Other instances and repairs schedule retries without waking
@@ -106,7 +106,7 @@ impl<'a> Poller<'a> {
             let _connection = connection;
             self.query(limit, has_backlog, has_retried, retry_at).await
         };
-        let mut query = pin!(quiet(query));
+        let mut query = pin!(without_logging(query));
         let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
             result
         } else {

@@ -11,7 +11,7 @@ use crate::{
     database_transport::{options::Options, subscriber::Subscriber},
     db::{StoreError, with_timeout},
     store::outbox::{feed::Batch, feed_writer::FeedWriter},
-    telemetry::quiet,
+    telemetry::without_logging,
 };
 
 /// The pause before a failed query is repeated.
@@ -57,5 +57,5 @@ impl ReaderState {
 
 /// Runs background queries with a timeout, and without logging their statements.
 pub(super) async fn step<T>(queries: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
-    with_timeout(STEP_TIMEOUT, quiet(queries)).await
+    with_timeout(STEP_TIMEOUT, without_logging(queries)).await
 }

@@ -9,7 +9,7 @@ use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbErr};
 use tokio::runtime::Handle;
 
-use crate::{db::database_error, telemetry::quiet};
+use crate::{db::database_error, telemetry::without_logging};
 
 /// The result code of an invalid statement, as opposed to a locked database or an I/O error.
 const SQLITE_ERROR: &str = "1";
@@ -32,7 +32,7 @@ pub(super) async fn rollback(tx: DatabaseTransaction) {
 /// Starts a rollback from a destructor. Outside a runtime, the rollback is left to sqlx.
 pub(super) fn start_rollback(tx: DatabaseTransaction) {
     let Ok(runtime) = Handle::try_current() else { return };
-    let mut future = quiet(rollback(tx)).boxed();
+    let mut future = without_logging(rollback(tx)).boxed();
     // Poll once to send `ROLLBACK` now. Other writers may need the lock before this runtime polls a new task.
     if (&mut future).now_or_never().is_none() {
         runtime.spawn(future);

@@ -2,4 +2,4 @@
 
 pub mod alerts;
 mod handlers;
-mod quiet;
+mod statement_log;

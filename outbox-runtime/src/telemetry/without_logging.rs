@@ -39,7 +39,7 @@ thread_local! {
 /// Drops the statements that `future` logs at INFO. Other events, such as slow statement warnings, are still logged.
 ///
 /// New spans are disabled inside `future`, so it should not call application code. Spawned tasks are not covered.
-pub(crate) fn quiet<F: Future>(future: F) -> Instrumented<F> {
+pub(crate) fn without_logging<F: Future>(future: F) -> Instrumented<F> {
     future.instrument(span())
 }
 

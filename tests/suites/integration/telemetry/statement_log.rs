@@ -25,7 +25,7 @@ async fn handle(_: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError>
     Ok(())
 }
 
-async fn assert_quiet(db: DatabaseConnection) {
+async fn assert_no_statements_logged(db: DatabaseConnection) {
     let log = tempfile::NamedTempFile::new().unwrap();
     tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).init();
     let take_log = || read_to_string(log.as_file()).unwrap();
@@ -77,14 +77,14 @@ async fn assert_quiet(db: DatabaseConnection) {
 #[databases(extended(sqlite, postgres, mariadb))]
 #[ignore = "installs a global subscriber"]
 async fn idle_service_logs_only_the_applications_statements(db: TestDb) {
-    assert_quiet(Database::connect(db.url.as_str()).await.unwrap()).await;
+    assert_no_statements_logged(Database::connect(db.url.as_str()).await.unwrap()).await;
 }
 
 #[stage(extended)]
 #[tokio::test]
 #[ignore = "installs a global subscriber"]
-async fn idle_service_is_quiet_on_in_memory_sqlite() {
+async fn idle_service_logs_no_statements_on_in_memory_sqlite() {
     let db = Database::connect("sqlite::memory:").await.unwrap();
     outbox_runtime::migrate(&db).await.unwrap();
-    assert_quiet(db).await;
+    assert_no_statements_logged(db).await;
 }
