@@ -9,7 +9,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     db::{
-        Probe, StoreError, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient,
+        StoreError, WatchProbe, failover::reconnect_if_read_only, is_blocked_by_handler, is_outage, is_transient,
         with_timeout,
     },
     event::redacted_error,
@@ -35,7 +35,7 @@ const MAX_SKIPPED: usize = 10_000;
 pub(crate) fn spawn(
     db: DatabaseConnection,
     shutdown: CancellationToken,
-    mut probe: Option<Probe>,
+    mut probe: Option<WatchProbe>,
     next_due: impl Fn() -> BoxFuture<'static, Result<Option<Duration>, StoreError>> + Send + 'static,
 ) -> impl Future<Output = ()> {
     let token = shutdown.clone();
@@ -70,7 +70,7 @@ pub(crate) fn spawn(
 
 /// Waits for `minimum`, and until `delay` has passed, `probe` shows work or `repaired` completes. Without a probe, the
 /// delay is at most [`MAX_POLL_INTERVAL`].
-pub(crate) async fn pause(minimum: Duration, delay: Duration, probe: Option<&mut Probe>, repaired: impl Future) {
+pub(crate) async fn pause(minimum: Duration, delay: Duration, probe: Option<&mut WatchProbe>, repaired: impl Future) {
     let due_at = Instant::now().checked_add(delay);
     let is_due = async {
         match probe {

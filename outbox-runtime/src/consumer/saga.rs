@@ -203,7 +203,7 @@ impl AnySagaRunner for SagaRunner {
         Box::pin(async move {
             let status = status.subscribe();
             let mut catch_up = CatchUp::new(Instant::now());
-            let mut probe = db::Probe::new(db, POLL_INTERVAL);
+            let mut probe = db::WatchProbe::new(db, POLL_INTERVAL);
             probe.set(self.store.watch(self.saga.has_waits(), self.saga.retention()));
             let mut has_backlog = false;
             loop {

@@ -68,4 +68,4 @@ pub(crate) use transaction::{
     unsaved::{CommitBlocker, Unsaved},
 };
 pub use transaction::{connection::ConnectionRef, enclosing::outside_transaction, tx::Tx};
-pub(crate) use watch::{Probe, Reading, Subquery};
+pub(crate) use watch::{Reading, Subquery, WatchProbe};

@@ -1,8 +1,9 @@
 //! One statement per second that tells all idle loops of a process whether they have work.
 //!
 //! A service has many loops: the feed, and each consumer's retries, record, deadlines and heartbeat. If each polled its
-//! own tables, an idle service would send a thousand statements a minute. A loop instead gives its [`Probe`] a scalar
-//! subquery. The watch of the pool selects all of them at once, so it names only the tables that the process uses.
+//! own tables, an idle service would send a thousand statements a minute. A loop instead gives its [`WatchProbe`] a
+//! scalar subquery. The watch of the pool selects all of them at once, so it names only the tables that the process
+//! uses.
 //!
 //! One table that is missing or that the role cannot read would fail the statement for every loop. A subquery may
 //! therefore read only tables that its loop reads anyway.
@@ -195,7 +196,7 @@ async fn read(db: &DatabaseConnection, statement: &Statement, count: usize) -> R
 
 /// One loop's part of the watch.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub(crate) struct WatchProbe {
     watch: Arc<Watch>,
     ticket: u64,
     period: Duration,
@@ -204,7 +205,7 @@ pub(crate) struct Probe {
     waiting_since: Option<Instant>,
 }
 
-impl Probe {
+impl WatchProbe {
     /// Creates a probe that is read at least once per `period`, in whole seconds. The shortest one of a pool applies.
     pub(crate) fn new(db: &DatabaseConnection, period: Duration) -> Self {
         let watch = Watch::of(db);
@@ -288,7 +289,7 @@ impl Probe {
     }
 }
 
-impl Drop for Probe {
+impl Drop for WatchProbe {
     fn drop(&mut self) {
         lock(&self.watch.slots).all.retain(|slot| slot.ticket != self.ticket);
     }

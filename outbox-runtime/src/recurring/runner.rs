@@ -10,7 +10,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use super::schedule::{Missed, Schedule, catch_panic};
 use crate::{
     aggregate::{Append, Appended, SaveError, build_appended, check_timer_name},
-    db::{Dialect, Probe, StoreError, Subquery, is_blocked_by_handler, with_timeout},
+    db::{Dialect, StoreError, Subquery, WatchProbe, is_blocked_by_handler, with_timeout},
     event::{EventOf, MISSED_HEADER, redacted_error},
     notify::signal,
     store::{
@@ -158,7 +158,7 @@ impl Runner {
     async fn run(self, started: CancellationToken, shutdown: CancellationToken) {
         shutdown.run_until_cancelled(started.cancelled()).await;
         let mut signals = signal::subscribe();
-        let mut probe = Probe::new(&self.declaration.db, MAX_POLL_INTERVAL);
+        let mut probe = WatchProbe::new(&self.declaration.db, MAX_POLL_INTERVAL);
         let mut is_failing = false;
         while !shutdown.is_cancelled() {
             let repairs = signals.borrow().repairs;

@@ -12,7 +12,7 @@ use super::{
     runner::CleanupRunner,
 };
 use crate::{
-    db::{Dialect, Probe, StoreError, tick, with_deadlines, with_timeout},
+    db::{Dialect, StoreError, WatchProbe, tick, with_deadlines, with_timeout},
     store::{
         cleanup::{
             lease::CleanupTask,
@@ -75,7 +75,7 @@ impl LogRetention {
     ) -> Result<impl Future<Output = ()>, StoreError> {
         let runner = self.runner(&db, CleanupTask::log(&db)?).await?;
         advertise(&db, policy).await?;
-        let mut probe = Probe::new(&db, CHECK_INTERVAL);
+        let mut probe = WatchProbe::new(&db, CHECK_INTERVAL);
         probe.set(watch_retention(Dialect::of(&db)?, policy.retention_ms()));
         let shutdown = CancellationToken::new();
         let token = shutdown.clone();
@@ -99,7 +99,7 @@ impl LogRetention {
 }
 
 /// Renews the advertisement with the other chores, and whenever the watch cannot find it.
-async fn keep_advertised(mut probe: Probe, policy: Retention) {
+async fn keep_advertised(mut probe: WatchProbe, policy: Retention) {
     loop {
         probe.wait(Some(Instant::now() + tick::align_write(tick::CHORE_INTERVAL))).await;
         while let Err(error) = advertise(probe.db(), policy).await {

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     admin::periodic::{self, Target},
-    db::{Dialect, Probe},
+    db::{Dialect, WatchProbe},
     recurring::{Declaration, Runner, StartError},
     retention::{CleanupConfig, responses},
     store::{
@@ -32,7 +32,7 @@ pub(super) async fn start_feed(db: DatabaseConnection) -> Result<Stop, ServiceEr
 pub(super) async fn start_timers(db: DatabaseConnection, cleanup: CleanupConfig) -> Result<Stop, ServiceError> {
     check_outbox(&db).await?;
     let schemas = pin_schemas(&db).await?;
-    let mut probe = Probe::new(&db, timers::MAX_POLL_INTERVAL);
+    let mut probe = WatchProbe::new(&db, timers::MAX_POLL_INTERVAL);
     probe.set(firing::watch(Dialect::of(&db)?));
     let clearing = responses::spawn(db.clone(), cleanup);
     let stop_timers = timers::spawn(db.clone(), CancellationToken::new(), Some(probe), move || {

@@ -18,7 +18,7 @@ pub(super) struct Reading {
     pub(super) sent_at: Instant,
 }
 
-/// Plays `db::Probe`.
+/// Plays `db::WatchProbe`.
 pub(super) struct Probe {
     /// Holds `None` if the last read has failed.
     readings: Receiver<Option<Reading>>,

@@ -20,7 +20,7 @@ use crate::{
         effects::EffectError,
         instance::{shared::Instance, startup::declare_personal_data},
     },
-    db::{Probe, StoreError, Tx, is_invalid_data, read_committed},
+    db::{StoreError, Tx, WatchProbe, is_invalid_data, read_committed},
     event::{BoxError, DecodeError, Envelope, ErrorKind, StoredError},
     telemetry::{chain, shell_word, without_logging},
 };
@@ -122,7 +122,7 @@ pub(crate) fn run_erasure_passes<'a>(instance: &'a Instance, stop: &'a Cancellat
     };
     Box::pin(without_logging(async move {
         let mut delay = FIRST_POLL;
-        let mut probe = Probe::new(db, POLL_INTERVAL);
+        let mut probe = WatchProbe::new(db, POLL_INTERVAL);
         probe.set(store.erasures.watch());
         while timeout(delay, stop.cancelled()).await.is_err() {
             delay = POLL_INTERVAL;

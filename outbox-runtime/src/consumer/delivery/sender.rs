@@ -37,7 +37,9 @@ use crate::{
         },
         instance::{retry::MAX_OUTAGE_DELAY, shared::Instance},
     },
-    db::{Probe, StoreError, TransactionGuard, TxError, begin, copy, in_effects, read_committed, without_deadlines},
+    db::{
+        StoreError, TransactionGuard, TxError, WatchProbe, begin, copy, in_effects, read_committed, without_deadlines,
+    },
     event::{StoredError, is_sensitive},
     store::{
         inbox::{
@@ -195,7 +197,7 @@ impl Sender {
         let mut changes = status.subscribe();
         let mut applied = changes.borrow().applied;
         let mut paces = self.paces();
-        let mut probe = Probe::new(db, IDLE_INTERVAL);
+        let mut probe = WatchProbe::new(db, IDLE_INTERVAL);
         probe.set(store.documents.watch());
         let mut check_at = Instant::now() + IDLE_INTERVAL;
         while !stop.is_cancelled() {

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::{retry::with_retry, shared::Instance};
 use crate::{
     consumer::base::{status::OutageGuard, types::Abort},
-    db::{Probe, Reading, ServicePool, StoreError, is_blocked_by_handler, pool::is_same_pool, tick, with_timeout},
+    db::{Reading, ServicePool, StoreError, WatchProbe, is_blocked_by_handler, pool::is_same_pool, tick, with_timeout},
     store::{
         inbox::instances::{ConsumerState, HEARTBEAT_INTERVAL, InstanceRow, Report},
         quiet::{Company, Promise, Quietness},
@@ -125,7 +125,7 @@ impl<'a> Heartbeat<'a> {
         let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
         // Reports find a dead instance by the events that wait for it, so they must be able to see its feed.
         let shares_feed = feed.get().is_some_and(|feed| is_same_pool(feed, db));
-        let mut probe = Probe::new(db, if shares_feed { tick::PERIOD } else { HEARTBEAT_INTERVAL });
+        let mut probe = WatchProbe::new(db, if shares_feed { tick::PERIOD } else { HEARTBEAT_INTERVAL });
         probe.set(store.heartbeat.watch());
         let mut quietness = Quietness::new(config.lease);
         let (mut written, mut processed, mut must_challenge) = (None, 0, false);
@@ -193,7 +193,7 @@ impl<'a> Heartbeat<'a> {
     }
 
     /// Tries to make the row quiet. After a failure, the ordinary heartbeat that follows reports the error.
-    async fn promise(&self, promise: Promise, quietness: &mut Quietness, probe: &mut Probe) {
+    async fn promise(&self, promise: Promise, quietness: &mut Quietness, probe: &mut WatchProbe) {
         let Instance { config, store, presence, .. } = self.instance;
         let write = without_logging(store.heartbeat.promise(probe.db(), promise, config.lease));
         let is_written = with_timeout(CHECK_INTERVAL, write).await.unwrap_or(false);

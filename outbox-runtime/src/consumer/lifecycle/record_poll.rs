@@ -12,7 +12,7 @@ use super::step::MIN_POLL_INTERVAL;
 use crate::{
     backoff::Backoff,
     consumer::instance::shared::Instance,
-    db::{Dialect, Probe, tick},
+    db::{Dialect, WatchProbe, tick},
     store::inbox::{
         idle::{self, Confirmed},
         registry::Entry,
@@ -25,16 +25,16 @@ pub(super) struct RecordPoll<'a> {
     /// The declared tables, if this poll precedes the progress of a read model.
     tables: Option<&'a [Table]>,
     delays: Backoff,
-    probe: Probe,
+    probe: WatchProbe,
 }
 
 impl<'a> RecordPoll<'a> {
     pub(super) fn new(instance: &'a Instance, tables: Option<&'a [Table]>) -> Self {
         let delays = Backoff::new(MIN_POLL_INTERVAL, tick::PERIOD.min(instance.config.lease / 3));
-        Self { instance, tables, delays, probe: Probe::new(&instance.db, tick::PERIOD) }
+        Self { instance, tables, delays, probe: WatchProbe::new(&instance.db, tick::PERIOD) }
     }
 
-    /// See [`Probe::db`].
+    /// See [`WatchProbe::db`].
     pub(super) fn db(&self) -> &DatabaseConnection {
         self.probe.db()
     }

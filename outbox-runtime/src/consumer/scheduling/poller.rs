@@ -18,7 +18,7 @@ use crate::{
         base::{status::OutageGuard, types::AggregateKey},
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{Probe, StoreError, is_blocked_by_handler, tick},
+    db::{StoreError, WatchProbe, is_blocked_by_handler, tick},
     telemetry::{chain, without_logging},
 };
 
@@ -37,7 +37,7 @@ const POLL_LIMIT: u32 = 64;
 pub(crate) struct Poller<'a> {
     instance: &'a Instance,
     stop: CancellationToken,
-    previous: Mutex<(Findings<'a>, Probe)>,
+    previous: Mutex<(Findings<'a>, WatchProbe)>,
 }
 
 /// The findings of a poll, which hold until the next one.
@@ -54,7 +54,7 @@ struct Findings<'a> {
 
 impl Findings<'_> {
     /// Returns the delay before the next poll if `probe` makes this one unnecessary.
-    fn skip(&self, probe: &Probe, is_paused: bool) -> Option<Duration> {
+    fn skip(&self, probe: &WatchProbe, is_paused: bool) -> Option<Duration> {
         let is_settled = (self.has_retried_earlier_failures || is_paused) && !self.has_backlog;
         let reading = probe.latest().filter(|_| is_settled && self.outage.is_none() && self.starvation.is_none())?;
         let now = Instant::now();
@@ -65,7 +65,7 @@ impl Findings<'_> {
 
 impl<'a> Poller<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
-        let probe = Probe::new(&instance.db, IDLE_INTERVAL);
+        let probe = WatchProbe::new(&instance.db, IDLE_INTERVAL);
         Self { instance, stop: CancellationToken::new(), previous: Mutex::new((Findings::default(), probe)) }
     }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::state::{ReaderState, step};
 use crate::{
     database_transport::{error::DatabaseTransportError, subscriber::Subscriber},
-    db::{Dialect, Probe, Reading, StoreError, tick},
+    db::{Dialect, Reading, StoreError, WatchProbe, tick},
     fault::{FaultPoint, reach},
     store::{
         outbox::{
@@ -29,11 +29,11 @@ pub(super) struct ChallengeWatch {
     /// The instances whose cursors are quiet.
     quiet_ids: Vec<i64>,
     /// Set while there are any.
-    probe: Probe,
+    probe: WatchProbe,
 }
 
 impl ChallengeWatch {
-    pub(super) fn new(probe: Probe) -> Self {
+    pub(super) fn new(probe: WatchProbe) -> Self {
         Self { quiet_ids: Vec::new(), probe }
     }
 

@@ -37,7 +37,7 @@ use self::{
 };
 use super::{error::is_permanent, subscriber::Subscriber};
 use crate::{
-    db::{Probe, ServicePool, StoreError, tick},
+    db::{ServicePool, StoreError, WatchProbe, tick},
     telemetry::chain,
     transport::SourceError,
 };
@@ -83,9 +83,9 @@ impl Reader {
         Self {
             state: ReaderState::new(pool.idle().clone()),
             pool,
-            poller: FeedPoller::new(Probe::new(db, tick::PERIOD)),
+            poller: FeedPoller::new(WatchProbe::new(db, tick::PERIOD)),
             delivery: PageDelivery::default(),
-            challenges: ChallengeWatch::new(Probe::new(db, tick::PERIOD)),
+            challenges: ChallengeWatch::new(WatchProbe::new(db, tick::PERIOD)),
         }
     }
 

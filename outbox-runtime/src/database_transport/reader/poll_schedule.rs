@@ -1,8 +1,8 @@
 //! Decides when the reader polls the queue and the feed. Performs no I/O and never reads a clock.
 //!
 //! A commit causes a poll, and further polls follow with growing delays. Once the delays approach the period of the
-//! [watch](crate::db::Probe), which checks for the work of all idle loops in one statement, the reader polls only when
-//! the watch shows work or fails.
+//! [watch](crate::db::WatchProbe), which checks for the work of all idle loops in one statement, the reader polls only
+//! when the watch shows work or fails.
 
 use std::{mem, time::Duration};
 

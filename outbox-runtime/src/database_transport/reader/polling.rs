@@ -7,7 +7,7 @@ use tokio::{sync::watch, time::Instant};
 use super::{poll_schedule::PollOutcome, state::ReaderState};
 use crate::{
     database_transport::subscriber::Subscriber,
-    db::{Dialect, Probe, Reading, StoreError},
+    db::{Dialect, Reading, StoreError, WatchProbe},
     notify::{
         ListenerState,
         signal::{self, SignalCounters},
@@ -24,11 +24,11 @@ pub(super) struct FeedPoller {
     /// The number of hints from both channels before the last poll.
     seen_hints: (u64, u64),
     /// Set while the polls find nothing, so that the watch checks the feed and the queue.
-    probe: Probe,
+    probe: WatchProbe,
 }
 
 impl FeedPoller {
-    pub(super) fn new(probe: Probe) -> Self {
+    pub(super) fn new(probe: WatchProbe) -> Self {
         let remote = watch::channel(ListenerState::default()).1;
         Self { local: signal::subscribe(), remote, seen_hints: (0, 0), probe }
     }
