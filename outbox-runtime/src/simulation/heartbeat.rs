@@ -6,7 +6,7 @@ use super::{
     clock::{now, sleep_until, timeout},
     database::LEASE,
     process::{Process, SECOND},
-    watch::Probe,
+    watch::SimulatedProbe,
 };
 use crate::{
     db::tick::CHORE_INTERVAL,
@@ -68,7 +68,7 @@ pub(super) async fn repeat(process: &Process<'_>) {
     }
 }
 
-async fn promise(process: &Process<'_>, promise: Promise, quietness: &mut Quietness, probe: &mut Probe) {
+async fn promise(process: &Process<'_>, promise: Promise, quietness: &mut Quietness, probe: &mut SimulatedProbe) {
     let write = process.query(|db| db.promise_instance(process.id, promise));
     let is_written = timeout(SECOND, write).await.flatten().unwrap_or(false);
     process.trace((promise, is_written));

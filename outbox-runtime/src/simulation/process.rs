@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     clock::{now, sleep, sleep_until},
     database::{Database, LEASE, SUBSCRIPTION},
-    watch::{Probe, Reading},
+    watch::{Reading, SimulatedProbe},
 };
 use crate::{
     consumer::{base::config::Config, instance::presence::Presence},
@@ -171,8 +171,8 @@ impl<'a> Process<'a> {
         self.next_tick(interval, WRITE_DELAY)
     }
 
-    pub(super) fn probe(&self) -> Probe {
-        Probe::new(self.readings.subscribe())
+    pub(super) fn probe(&self) -> SimulatedProbe {
+        SimulatedProbe::new(self.readings.subscribe())
     }
 
     /// Plays `db::watch` until it is dropped.

@@ -19,14 +19,14 @@ pub(super) struct Reading {
 }
 
 /// Plays `db::WatchProbe`.
-pub(super) struct Probe {
+pub(super) struct SimulatedProbe {
     /// Holds `None` if the last read has failed.
     readings: Receiver<Option<Reading>>,
     set_at: Instant,
     waiting_since: Option<Instant>,
 }
 
-impl Probe {
+impl SimulatedProbe {
     pub(super) fn new(readings: Receiver<Option<Reading>>) -> Self {
         Self { readings, set_at: now(), waiting_since: None }
     }
