@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use crate::{
     clock::test_run,
-    consumer::base::probe::{Probe, is_in_best_effort_step},
+    consumer::base::probe::{ExplorationProbe, is_in_best_effort_step},
     seed::{self, Hazard},
 };
 
@@ -41,7 +41,7 @@ pub fn should_fail(name: &str) -> bool {
     if seed::is_best_effort(name) || is_in_best_effort_step() {
         return false;
     }
-    let fails = Probe::current().map_or_else(|| fail_request(name), |probe| probe.fail_fake(name));
+    let fails = ExplorationProbe::current().map_or_else(|| fail_request(name), |probe| probe.fail_fake(name));
     if fails {
         seed::note(&format!("`should_fail` returned true for `{name}`"));
     }

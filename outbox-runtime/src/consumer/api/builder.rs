@@ -1340,7 +1340,7 @@ impl ConsumerBuilder {
             default_batches: DefaultBatches::new(db.get_database_backend() == DbBackend::Sqlite).into(),
             presence: Presence::new(config.lease),
             #[cfg(feature = "testing")]
-            probe: crate::consumer::base::probe::Probe::default(),
+            probe: crate::consumer::base::probe::ExplorationProbe::default(),
             name,
             config,
             db,

@@ -114,9 +114,9 @@ impl State {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Probe(Arc<Mutex<Option<State>>>);
+pub(crate) struct ExplorationProbe(Arc<Mutex<Option<State>>>);
 
-impl Probe {
+impl ExplorationProbe {
     /// Returns the probe of the work item that an exploration is running. A fake server calls this from its own task.
     pub(crate) fn current() -> Option<Self> {
         test_run::with(|last: &mut Self| last.clone()).filter(Self::is_active)

@@ -98,7 +98,7 @@ pub(crate) struct Instance {
     pub(crate) tracked_version: tokio::sync::Mutex<u64>,
     pub(crate) presence: Presence,
     #[cfg(feature = "testing")]
-    pub(crate) probe: crate::consumer::base::probe::Probe,
+    pub(crate) probe: crate::consumer::base::probe::ExplorationProbe,
     pub(crate) sagas: Vec<Box<dyn AnySagaRunner>>,
     pub(crate) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
