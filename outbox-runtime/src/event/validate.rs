@@ -146,11 +146,11 @@ impl<T: Serialize> AnyPayload for T {
     }
 
     fn probe(&self, trace: &Trace) -> Result<(), ProbeError> {
-        self.serialize(Probe::new(trace))
+        self.serialize(ValidatingSerializer::new(trace))
     }
 
     fn probe_with_path(&self, trace: &Trace, path: &mut Track) -> Result<(), ProbeError> {
-        self.serialize(serde_path_to_error::Serializer::new(Probe::new(trace), path))
+        self.serialize(serde_path_to_error::Serializer::new(ValidatingSerializer::new(trace), path))
     }
 
     fn to_json(&self) -> serde_json::Result<Value> {
@@ -379,13 +379,13 @@ struct Trace {
 
 /// A serializer that produces no output, and fails on a non-finite float or a repeated key.
 #[derive(Clone, Copy)]
-struct Probe<'a> {
+struct ValidatingSerializer<'a> {
     trace: &'a Trace,
     /// The number of `Some`s that directly enclose the value.
     somes: usize,
 }
 
-impl<'a> Probe<'a> {
+impl<'a> ValidatingSerializer<'a> {
     fn new(trace: &'a Trace) -> Self {
         Self { trace, somes: 0 }
     }
@@ -398,14 +398,14 @@ impl<'a> Probe<'a> {
 
 /// Collects the keys of a map or struct.
 struct ObjectProbe<'a> {
-    probe: Probe<'a>,
+    probe: ValidatingSerializer<'a>,
     keys: Vec<Cow<'static, str>>,
     /// Serde writes a struct with flattened fields as a map of unknown length.
     is_flattening: bool,
 }
 
 impl<'a> ObjectProbe<'a> {
-    fn new(probe: Probe<'a>, len: Option<usize>) -> Self {
+    fn new(probe: ValidatingSerializer<'a>, len: Option<usize>) -> Self {
         Self { probe: probe.nested(), keys: Vec::with_capacity(len.unwrap_or(0)), is_flattening: len.is_none() }
     }
 
@@ -436,7 +436,7 @@ macro_rules! ignore_scalars {
     };
 }
 
-impl<'a> ser::Serializer for Probe<'a> {
+impl<'a> ser::Serializer for ValidatingSerializer<'a> {
     type Ok = ();
     type Error = ProbeError;
     type SerializeSeq = Self;
@@ -524,7 +524,7 @@ impl<'a> ser::Serializer for Probe<'a> {
 
 macro_rules! impl_sequence {
     ($($trait:ident { $method:ident })*) => {
-        $(impl ser::$trait for Probe<'_> {
+        $(impl ser::$trait for ValidatingSerializer<'_> {
             type Ok = ();
             type Error = ProbeError;
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ProbeError> {
