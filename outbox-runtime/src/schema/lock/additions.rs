@@ -8,7 +8,7 @@ use std::cell::LazyCell;
 
 use serde_json::Value;
 
-use super::{declared::DeclaredVersion, file::LockEntry, probe::Probe};
+use super::{declared::DeclaredVersion, file::LockEntry, probe::DecodeProbe};
 use crate::{
     event::diff::ADDED_FIELDS,
     schema::pairing::{edit_pairs, list, new_fields, property, recorded_additions, remove_name},
@@ -16,7 +16,7 @@ use crate::{
 
 /// Returns the schema that `declared` writes, in the form that equals the locked one if nothing has changed.
 pub(super) fn current_schema(locked: &LockEntry, declared: &DeclaredVersion, version: u16) -> Value {
-    let probe = LazyCell::new(|| Probe::new(declared, version, &locked.examples));
+    let probe = LazyCell::new(|| DecodeProbe::new(declared, version, &locked.examples));
     edit_pairs(&locked.schema, &declared.writer_schema, &mut |old, new, parent| {
         for name in added_fields(old) {
             if property(new, name).is_some() && !probe.requires(&parent.field(name)) {
@@ -39,7 +39,7 @@ pub(super) fn without_inherited(locked: &Value, reader: &Value, later: &[&LockEn
 
 /// Returns [`current_schema`] without the fields, at any depth, that it inherits from additions to `later` versions.
 pub(super) fn own_schema(locked: &LockEntry, declared: &DeclaredVersion, version: u16, later: &[&LockEntry]) -> Value {
-    let probe = LazyCell::new(|| Probe::new(declared, version, &locked.examples));
+    let probe = LazyCell::new(|| DecodeProbe::new(declared, version, &locked.examples));
     let additions: Vec<_> = later.iter().flat_map(|entry| recorded_additions(&entry.schema)).collect();
     edit_pairs(&locked.schema, &current_schema(locked, declared, version), &mut |old, new, parent| {
         for name in new_fields(old, new) {

@@ -14,13 +14,13 @@ use crate::schema::{
 };
 
 /// The struct of one version, and payloads that it decodes.
-pub(super) struct Probe<'a> {
+pub(super) struct DecodeProbe<'a> {
     declared: &'a DeclaredVersion,
     version: u16,
     payloads: Vec<Value>,
 }
 
-impl<'a> Probe<'a> {
+impl<'a> DecodeProbe<'a> {
     pub(super) fn new(declared: &'a DeclaredVersion, version: u16, examples: &[Value]) -> Self {
         let decode = |payload: &Value| {
             let result = read(declared, version, payload).map(drop);

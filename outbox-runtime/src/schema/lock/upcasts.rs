@@ -13,7 +13,7 @@ use super::{
     decode::{Failure, is_same, read},
     determinism::varying_fields,
     file::{LockEntry, Sample},
-    probe::Probe,
+    probe::DecodeProbe,
 };
 use crate::schema::{
     compatibility::find_paths,
@@ -130,7 +130,7 @@ impl<'a> UpcastChecker<'a> {
         let mut varying = varying_fields(reader, version, &payloads);
         if !varying.is_empty() {
             // A field that is not stored, such as a cache, can vary without an upcast.
-            let own = varying_fields(reader, next, Probe::new(reader, next, &entry.examples).payloads());
+            let own = varying_fields(reader, next, DecodeProbe::new(reader, next, &entry.examples).payloads());
             varying.retain(|path| !own.iter().any(|own| path == own || is_below(path, own)));
         }
         let reads = reader.event.clock_reads.iter().filter(|(step, _)| version < *step && *step <= next);

@@ -6,7 +6,7 @@ use std::cell::LazyCell;
 
 use serde_json::Value;
 
-use super::{declared::DeclaredVersion, probe::Probe};
+use super::{declared::DeclaredVersion, probe::DecodeProbe};
 use crate::schema::pairing::{Place, edit_pairs, tag_of, variant_names};
 
 /// Returns `new` without the variants that `old` lacks, except where the struct of `version` would misread them.
@@ -17,7 +17,7 @@ pub(super) fn without_safe_variants(
     version: u16,
     examples: &[Value],
 ) -> Value {
-    let probe = LazyCell::new(|| Probe::new(declared, version, examples));
+    let probe = LazyCell::new(|| DecodeProbe::new(declared, version, examples));
     without_new_variants(old, new, &|place| {
         !place.is_untagged && !probe.hides_errors(place) && !probe.drops_unknown_variant(place)
     })
