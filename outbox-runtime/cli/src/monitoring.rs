@@ -106,13 +106,13 @@ async fn scrape(State((prometheus, samplers)): State<(PrometheusHandle, Vec<Samp
 
 /// Has the fields of [`Health`](outbox_runtime::Health), for all databases together.
 #[derive(Serialize)]
-struct Probe {
+struct CombinedHealth {
     live: bool,
     ready: bool,
     reason: Option<String>,
 }
 
-impl Probe {
+impl CombinedHealth {
     fn of(states: &[(String, ShardState)]) -> Self {
         let mut live = true;
         let mut reasons = Vec::new();
@@ -133,13 +133,13 @@ impl Probe {
     }
 }
 
-async fn live(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<Probe>) {
-    let probe = Probe::of(&states.borrow());
+async fn live(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<CombinedHealth>) {
+    let probe = CombinedHealth::of(&states.borrow());
     (status_code(probe.live), Json(probe))
 }
 
-async fn ready(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<Probe>) {
-    let probe = Probe::of(&states.borrow());
+async fn ready(State(states): State<watch::Receiver<ShardStates>>) -> (StatusCode, Json<CombinedHealth>) {
+    let probe = CombinedHealth::of(&states.borrow());
     (status_code(probe.ready), Json(probe))
 }
 
