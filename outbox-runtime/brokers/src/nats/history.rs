@@ -27,7 +27,7 @@ impl From<&Info<'_>> for MessageId {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum DeliveryState {
     Processing,
     Acknowledged,
     /// The delivery was dropped, so the next copy must be processed.
@@ -39,16 +39,16 @@ pub(super) struct History(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
-    progress: HashMap<MessageId, Progress>,
+    progress: HashMap<MessageId, DeliveryState>,
     order: VecDeque<MessageId>,
 }
 
 impl History {
-    pub(super) fn get(&self, id: MessageId) -> Option<Progress> {
+    pub(super) fn get(&self, id: MessageId) -> Option<DeliveryState> {
         self.lock().progress.get(&id).copied()
     }
 
-    pub(super) fn set(&self, id: MessageId, progress: Progress) {
+    pub(super) fn set(&self, id: MessageId, progress: DeliveryState) {
         let mut entries = self.lock();
         if entries.progress.insert(id, progress).is_none() {
             entries.order.push_back(id);

@@ -34,7 +34,7 @@ use tokio::{
 };
 
 use super::{
-    history::{History, MessageId, Progress},
+    history::{DeliveryState, History, MessageId},
     members::{self, Assignment, HEARTBEAT_INTERVAL, IdleTicks},
     stream::LazyStream,
 };
@@ -444,13 +444,13 @@ impl Source for NatsSource {
                     let id = info.as_ref().map(MessageId::from);
                     let is_redelivery = info.is_some_and(|info| info.delivered > 1);
                     match id.filter(|_| is_redelivery).and_then(|id| history.get(id)) {
-                        Some(Progress::Processing) => continue,
-                        Some(Progress::Acknowledged) => {
+                        Some(DeliveryState::Processing) => continue,
+                        Some(DeliveryState::Acknowledged) => {
                             // The first acknowledgement may have been lost. If this one is too, another copy follows.
                             let _ = message.ack().await;
                             continue;
                         }
-                        Some(Progress::Abandoned) | None => {}
+                        Some(DeliveryState::Abandoned) | None => {}
                     }
                     let envelope = to_envelope(&message);
                     let handle = AckHandle {
@@ -459,7 +459,7 @@ impl Source for NatsSource {
                         id,
                         history: Arc::clone(history),
                     };
-                    handle.record(Progress::Processing);
+                    handle.record(DeliveryState::Processing);
                     return Ok(Some(Incoming::new(envelope, move || handle.acknowledge())));
                 }
                 Some(Err(error)) => error.into(),
@@ -554,14 +554,14 @@ struct AckHandle {
 }
 
 impl AckHandle {
-    fn record(&self, progress: Progress) {
+    fn record(&self, progress: DeliveryState) {
         if let Some(id) = self.id {
             self.history.set(id, progress);
         }
     }
 
     fn acknowledge(mut self) -> impl Future<Output = Result<(), SourceError>> {
-        self.record(Progress::Acknowledged);
+        self.record(DeliveryState::Acknowledged);
         let acker = self.acker.take();
         async move {
             match acker {
@@ -575,7 +575,7 @@ impl AckHandle {
 impl Drop for AckHandle {
     fn drop(&mut self) {
         let Some(acker) = self.acker.take() else { return };
-        self.record(Progress::Abandoned);
+        self.record(DeliveryState::Abandoned);
         match &mut *self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(deferred_naks) => deferred_naks.push(acker),
             None => spawn_nak(acker),
