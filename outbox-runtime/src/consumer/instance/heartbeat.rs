@@ -65,13 +65,13 @@ pub(crate) struct Heartbeat<'a> {
     instance: &'a Instance,
     /// Set once heartbeats are repeated.
     pool: Option<Arc<ServicePool>>,
-    progress: Progress,
+    progress: ProgressTracker,
     outage: Option<OutageGuard<'a>>,
 }
 
 impl<'a> Heartbeat<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
-        Self { instance, pool: None, progress: Progress::new(Instant::now()), outage: None }
+        Self { instance, pool: None, progress: ProgressTracker::new(Instant::now()), outage: None }
     }
 
     /// Writes heartbeats until `work` completes.
@@ -299,14 +299,14 @@ async fn store_report(
 }
 
 /// Derives progress from samples of the counters, so that deliveries do no extra work.
-struct Progress {
+struct ProgressTracker {
     processed: u64,
     made_at: Option<Instant>,
     /// When the instance last made progress or had nothing to do.
     waiting_since: Instant,
 }
 
-impl Progress {
+impl ProgressTracker {
     fn new(now: Instant) -> Self {
         Self { processed: 0, made_at: None, waiting_since: now }
     }
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn instance_stalls_only_while_it_has_work() {
         let start = Instant::now();
-        let mut progress = Progress::new(start);
+        let mut progress = ProgressTracker::new(start);
         let mut is_stalled =
             |minute, processed, has_work| progress.update(processed, has_work, start + Duration::from_mins(minute));
         assert!(!is_stalled(60, 0, false) && !is_stalled(64, 0, true));
