@@ -19,7 +19,7 @@ use super::{
 use crate::{
     store::{
         outbox::{
-            cursors::{Cursor, Progress, SLOTS},
+            cursors::{Cursor, SLOTS, SubscriptionProgress},
             feed::random_id,
         },
         quiet::Quietness,
@@ -108,7 +108,7 @@ impl Subscriber {
     }
 
     /// Divides the slots among the live instances. Positions are only trusted up to `end`, the known end of the feed.
-    pub(crate) fn rebalance(&mut self, progress: &Progress, end: i64) {
+    pub(crate) fn rebalance(&mut self, progress: &SubscriptionProgress, end: i64) {
         let mut instances = BTreeSet::from([self.instance_id]);
         instances.extend(progress.instances.iter().filter(|_| !self.consumer.is_exclusive));
         let rank = instances.range(..self.instance_id).count();

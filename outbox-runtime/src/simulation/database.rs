@@ -31,7 +31,7 @@ use crate::{
             states::Refusal,
             versions::{Fleet, LowerVersions, Member},
         },
-        outbox::cursors::{Cursor, Progress, SLOTS},
+        outbox::cursors::{Cursor, SLOTS, SubscriptionProgress},
         quiet::{Company, PROMISE, Promise},
     },
 };
@@ -214,8 +214,8 @@ impl Database {
     }
 
     /// Loads the cursors, raises the floor and deletes obsolete rows.
-    pub(super) fn progress(&mut self) -> Progress {
-        let mut progress = Progress::new(self.floor);
+    pub(super) fn progress(&mut self) -> SubscriptionProgress {
+        let mut progress = SubscriptionProgress::new(self.floor);
         for row in self.subscribers.values() {
             progress.add(row.cursor, row.until - now(), row.is_quiet);
         }

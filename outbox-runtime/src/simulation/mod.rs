@@ -1,8 +1,8 @@
 //! Deterministic simulation of a consumer's instances on the database transport and on a broker.
 //!
-//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Quietness`, `Subscriber`, `Buffer`, `Progress` and
-//! `arrival::decide` run against models of their I/O. A seed determines the configuration, the workload and every delay
-//! and fault. Each run must end with all events applied and acknowledged.
+//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Quietness`, `Subscriber`, `Buffer`,
+//! `SubscriptionProgress` and `arrival::decide` run against models of their I/O. A seed determines the configuration,
+//! the workload and every delay and fault. Each run must end with all events applied and acknowledged.
 //!
 //! The runs cover catch-ups, quiet rows, takeovers, versions, rebuilds and switches to a broker, under kills, freezes,
 //! pauses and lost replies. No cursor may pass an unfinished event, and healthy work must have a bounded delay. They do

@@ -16,7 +16,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         outbox::{
-            cursors::{self, Progress},
+            cursors::{self, SubscriptionProgress},
             feed::Batch,
         },
         quiet::{Company, MIN_LEASE, Promise},
@@ -135,7 +135,7 @@ pub(super) async fn synchronize(state: &mut ReaderState) -> Result<(), StoreErro
 /// Returns the time until this must be repeated, which is at most the `interval` between heartbeats.
 async fn rebalance(
     state: &mut ReaderState,
-    all: &HashMap<i64, Progress>,
+    all: &HashMap<i64, SubscriptionProgress>,
     interval: Duration,
 ) -> Result<Duration, StoreError> {
     let end = state.last.end;
@@ -193,7 +193,7 @@ async fn store(
     subscribers: Vec<&mut Subscriber>,
     ttl: Duration,
     shares_commit: bool,
-) -> Result<Option<HashMap<i64, Progress>>, StoreError> {
+) -> Result<Option<HashMap<i64, SubscriptionProgress>>, StoreError> {
     let cursors: Vec<_> = subscribers.iter().map(|subscriber| subscriber.cursor()).collect();
     if cursors.is_empty() {
         return Ok(None);
@@ -201,7 +201,7 @@ async fn store(
     reach(FaultPoint::BeforeCursor).await?;
     cursors::store(db, last.id, &cursors, ttl, shares_commit).await?;
     let all = cursors::load(db).await?;
-    let raised = |(id, progress): (&i64, &Progress)| {
+    let raised = |(id, progress): (&i64, &SubscriptionProgress)| {
         let floor = progress.slots.into_iter().fold(last.end, i64::min);
         (floor > progress.floor).then_some((*id, floor))
     };

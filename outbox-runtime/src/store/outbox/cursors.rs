@@ -33,7 +33,7 @@ pub(crate) struct Cursor {
 
 /// The stored state of a subscription.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct SubscriptionProgress {
     /// The position that every slot is known to have reached. Cleanup and reports use only this one.
     pub(crate) floor: i64,
     pub(crate) slots: [i64; SLOTS],
@@ -45,7 +45,7 @@ pub(crate) struct Progress {
     live: Vec<(i64, bool)>,
 }
 
-impl Progress {
+impl SubscriptionProgress {
     pub(crate) fn new(floor: i64) -> Self {
         Self { floor, slots: [floor; SLOTS], instances: Vec::new(), next_expiry: Duration::MAX, live: Vec::new() }
     }
@@ -115,7 +115,7 @@ pub(crate) async fn store(
 }
 
 /// Returns the progress of every subscription by its ID.
-pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progress>, StoreError> {
+pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, SubscriptionProgress>, StoreError> {
     let dialect = Dialect::of(db)?;
     let ttl = dialect.millis_until("m.heartbeat_until");
     let sql = format!(
@@ -127,7 +127,7 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
     for row in autocommit::query_all(db, || dialect.statement(&sql, [])).await? {
         let id = row.get("subscription_id")?;
         let floor = row.get("reached")?;
-        let progress = all.entry(id).or_insert_with(|| Progress::new(floor));
+        let progress = all.entry(id).or_insert_with(|| SubscriptionProgress::new(floor));
         if let Some(ttl) = row.get("ttl")? {
             progress.add(Cursor::from_row(&row)?, ttl, row.get("is_quiet")?);
         }
@@ -135,7 +135,8 @@ pub(crate) async fn load(db: &DatabaseConnection) -> Result<HashMap<i64, Progres
     Ok(all)
 }
 
-/// Raises [`Progress::floor`] for each pair of a subscription's ID and a position, under the condition of [`store`].
+/// Raises [`SubscriptionProgress::floor`] for each pair of a subscription's ID and a position, under the condition of
+/// [`store`].
 pub(crate) async fn raise_floors(
     db: &DatabaseConnection,
     last: BatchId,
