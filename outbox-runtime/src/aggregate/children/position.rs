@@ -35,14 +35,14 @@ pub(super) fn assign(list: &[Given], lowest: Option<i128>) -> Vec<i128> {
 pub(super) type Slot = (usize, i128);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum PositionWrite {
     /// Moves the row to an unused position, which breaks a cycle. One row at a time is there.
     Vacate(usize),
     Update(usize),
 }
 
 /// Orders the updates of rows, given their old and new slots, so that each finds its new slot free.
-pub(super) fn order_updates(rows: &[(Option<Slot>, Option<Slot>)]) -> Vec<Step> {
+pub(super) fn order_updates(rows: &[(Option<Slot>, Option<Slot>)]) -> Vec<PositionWrite> {
     let occupants: HashMap<_, _> = rows.iter().enumerate().filter_map(|(row, (old, _))| Some(((*old)?, row))).collect();
     let mut waiting: HashMap<_, _> = rows.iter().map(|(_, new)| *new).enumerate().collect();
     let mut steps = Vec::new();
@@ -50,11 +50,11 @@ pub(super) fn order_updates(rows: &[(Option<Slot>, Option<Slot>)]) -> Vec<Step> 
         let mut chain = Vec::new();
         let mut next = Some(first);
         while let Some((row, slot)) = next.and_then(|row| waiting.remove_entry(&row)) {
-            chain.push(Step::Update(row));
+            chain.push(PositionWrite::Update(row));
             next = slot.and_then(|slot| occupants.get(&slot).copied());
         }
         if chain.len() > 1 && next == Some(first) {
-            steps.push(Step::Vacate(first));
+            steps.push(PositionWrite::Vacate(first));
         }
         steps.extend(chain.into_iter().rev());
     }
@@ -63,7 +63,7 @@ pub(super) fn order_updates(rows: &[(Option<Slot>, Option<Slot>)]) -> Vec<Step> 
 
 #[cfg(test)]
 mod tests {
-    use super::{Given::*, Step::*, *};
+    use super::{Given::*, PositionWrite::*, *};
 
     #[test]
     fn lists_keep_their_origin_and_spacing() {

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use super::{
     insert::insert_all,
     plan::{Current, Old, Plan, set_position},
-    position::{Step, order_updates},
+    position::{PositionWrite, order_updates},
     relation::{Relation, reference},
 };
 use crate::{
@@ -164,9 +164,9 @@ async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError
     let mut changed: Vec<_> =
         plan.current.iter_mut().filter(|child| child.old.is_some() && child.is_changed()).collect();
     for step in steps(relation, &changed) {
-        let (Step::Vacate(index) | Step::Update(index)) = step;
+        let (PositionWrite::Vacate(index) | PositionWrite::Update(index)) = step;
         let Some(Current { row, old: Some(old), .. }) = changed.get_mut(index) else { continue };
-        if let Step::Vacate(_) = step {
+        if let PositionWrite::Vacate(_) = step {
             vacate(relation, old, spare, tx).await?;
         } else {
             let condition = relation.references(slice::from_ref(&old.parent));
@@ -182,7 +182,7 @@ fn highest_position(plan: &Plan) -> Option<i128> {
     rows.filter_map(|row| plan.relation.position_of(row)).max()
 }
 
-fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<Step> {
+fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<PositionWrite> {
     let slots = changed.iter().map(|child| {
         let old = child.old.as_ref().and_then(|old| Some((old.parent_index, relation.position_of(&old.row)?)));
         (old, child.loaded_parent.zip(relation.position_of(&child.row)))
