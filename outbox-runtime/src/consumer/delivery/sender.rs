@@ -91,30 +91,30 @@ impl Pace {
         self.backoff.delay(self.due_at.max(self.not_before))
     }
 
-    fn update(&mut self, step: &Step, max_size: usize, now: Instant) {
+    fn update(&mut self, step: &SendOutcome, max_size: usize, now: Instant) {
         self.due_at = now;
         match *step {
-            Step::Idle(delay) => self.due_at = now + delay.min(MAX_IDLE_DELAY),
-            Step::Sent { is_recorded, .. } => {
+            SendOutcome::Idle(delay) => self.due_at = now + delay.min(MAX_IDLE_DELAY),
+            SendOutcome::Sent { is_recorded, .. } => {
                 self.size = (self.size + self.size.div_ceil(4)).min(max_size);
                 self.backoff.reset();
                 self.not_before = if is_recorded { now } else { now + BLOCKED_DELAY };
             }
-            Step::Failed { documents, pause } => {
+            SendOutcome::Failed { documents, pause } => {
                 self.size = (documents / 2).max(1);
                 if let Some(requested) = pause {
                     self.backoff.record_failure(now);
                     self.not_before = now.checked_add(requested).unwrap_or(now + MAX_OUTAGE_DELAY);
                 }
             }
-            Step::Superseded => {}
+            SendOutcome::Superseded => {}
         }
     }
 }
 
 /// The result of one turn of a source.
 #[derive(Debug)]
-enum Step {
+enum SendOutcome {
     /// No document is due for this long.
     Idle(Duration),
     Sent {
@@ -224,10 +224,10 @@ impl Sender {
                 continue;
             };
             match self.step(pace.source, pace.size).await {
-                Ok(Step::Superseded) => return,
+                Ok(SendOutcome::Superseded) => return,
                 Ok(result) => {
                     pace.update(&result, self.max_size(), Instant::now());
-                    if matches!(result, Step::Failed { documents: 1, .. }) {
+                    if matches!(result, SendOutcome::Failed { documents: 1, .. }) {
                         make_due(&mut paces, Source::Retries, now);
                     }
                 }
@@ -251,9 +251,9 @@ impl Sender {
             loop {
                 let step = self.step(pace.source, pace.size).await?;
                 match step {
-                    Step::Idle(_) | Step::Superseded | Step::Failed { documents: 0, .. } => break,
-                    Step::Sent { documents, .. } => sent += documents,
-                    Step::Failed { .. } => {}
+                    SendOutcome::Idle(_) | SendOutcome::Superseded | SendOutcome::Failed { documents: 0, .. } => break,
+                    SendOutcome::Sent { documents, .. } => sent += documents,
+                    SendOutcome::Failed { .. } => {}
                 }
                 pace.update(&step, self.max_size(), Instant::now());
             }
@@ -286,14 +286,14 @@ impl Sender {
         self.commit(Change::Discarded, &[]).await.map(drop)
     }
 
-    fn step(&mut self, source: Source, size: usize) -> BoxFuture<'_, Result<Step, StoreError>> {
+    fn step(&mut self, source: Source, size: usize) -> BoxFuture<'_, Result<SendOutcome, StoreError>> {
         match source {
             Source::Changes | Source::Retries => self.send_marked(source == Source::Retries, size).boxed(),
             Source::Fill => self.send_page(size).boxed(),
         }
     }
 
-    async fn send_marked(&mut self, is_retry: bool, size: usize) -> Result<Step, StoreError> {
+    async fn send_marked(&mut self, is_retry: bool, size: usize) -> Result<SendOutcome, StoreError> {
         let Instance { db, store, quota, .. } = &*self.instance;
         let connection = quota.acquire().await;
         let mut rows = without_logging(store.documents.next(db, is_retry, size)).await?;
@@ -301,16 +301,17 @@ impl Sender {
         let next_in = rows.first().map_or(Duration::MAX, |row| row.due_in);
         rows.retain(|row| row.due_in.is_zero());
         if rows.is_empty() {
-            return Ok(Step::Idle(next_in));
+            return Ok(SendOutcome::Idle(next_in));
         }
-        let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
+        let Some(entry) = self.take_version().await? else { return Ok(SendOutcome::Superseded) };
         let version = entry.index_version;
         let ids: Vec<_> = rows.iter().map(|row| row.document_id.clone()).collect();
         let Err(failure) = self.write(&ids, version, Content::Current).await else {
             let is_recorded = self.commit(Change::Sent(&rows, entry.now), &ids).await?;
-            return Ok(
-                is_recorded.map_or(Step::Superseded, |is_recorded| Step::Sent { documents: ids.len(), is_recorded })
-            );
+            return Ok(is_recorded.map_or(SendOutcome::Superseded, |is_recorded| SendOutcome::Sent {
+                documents: ids.len(),
+                is_recorded,
+            }));
         };
         let committed = if let [row] = rows.as_slice() {
             let postponement = self.give_up(row, &failure, version).await;
@@ -318,12 +319,12 @@ impl Sender {
         } else {
             self.commit(Change::Failed, &ids).await?
         };
-        Ok(committed.map_or(Step::Superseded, |_| failed(ids.len(), &failure)))
+        Ok(committed.map_or(SendOutcome::Superseded, |_| failed(ids.len(), &failure)))
     }
 
-    async fn send_page(&mut self, size: usize) -> Result<Step, StoreError> {
-        let Some(fill) = self.record.index.fill().cloned() else { return Ok(Step::Idle(Duration::MAX)) };
-        let Some(entry) = self.take_version().await? else { return Ok(Step::Superseded) };
+    async fn send_page(&mut self, size: usize) -> Result<SendOutcome, StoreError> {
+        let Some(fill) = self.record.index.fill().cloned() else { return Ok(SendOutcome::Idle(Duration::MAX)) };
+        let Some(entry) = self.take_version().await? else { return Ok(SendOutcome::Superseded) };
         let version = entry.index_version;
         let ids = match self.next_ids(&fill, size).await {
             Ok(ids) => ids,
@@ -331,15 +332,16 @@ impl Sender {
                 let error = self.redact(&failure.describe());
                 tracing::warn!(consumer = &*self.instance.name, error, "failed to list the IDs of the index; retrying");
                 let change = Change::Fill(Some(Fill { error: Some(error), ..fill }), None);
-                let step = Step::Failed { documents: 0, pause: Some(failure.outage_delay().unwrap_or_default()) };
-                return Ok(self.commit(change, &[]).await?.map_or(Step::Superseded, |_| step));
+                let step =
+                    SendOutcome::Failed { documents: 0, pause: Some(failure.outage_delay().unwrap_or_default()) };
+                return Ok(self.commit(change, &[]).await?.map_or(SendOutcome::Superseded, |_| step));
             }
         };
         let documents = ids.len();
         let next = ids.last().map(|last| fill.advance(last, documents));
         let result = if ids.is_empty() { Ok(()) } else { self.write(&ids, version, Content::Current).await };
         let (step, failure) = match (result, ids.as_slice()) {
-            (Ok(()), _) => (Step::Sent { documents, is_recorded: true }, None),
+            (Ok(()), _) => (SendOutcome::Sent { documents, is_recorded: true }, None),
             (Err(failure), [id]) => {
                 let row = Marked::new(id.clone());
                 let postponement = self.give_up(&row, &failure, version).await;
@@ -347,7 +349,7 @@ impl Sender {
             }
             (Err(failure), _) => {
                 let step = failed(documents, &failure);
-                return Ok(self.commit(Change::Failed, &ids).await?.map_or(Step::Superseded, |_| step));
+                return Ok(self.commit(Change::Failed, &ids).await?.map_or(SendOutcome::Superseded, |_| step));
             }
         };
         if let (Some(next), None) = (&next, &failure)
@@ -356,7 +358,7 @@ impl Sender {
             return Ok(step);
         }
         let change = Change::Fill(next, failure.as_ref().map(|(row, postponement)| (row, postponement)));
-        Ok(self.commit(change, &ids).await?.map_or(Step::Superseded, |_| step))
+        Ok(self.commit(change, &ids).await?.map_or(SendOutcome::Superseded, |_| step))
     }
 
     /// Returns up to `size` IDs that follow the position of the fill.
@@ -556,9 +558,9 @@ fn make_due(paces: &mut [Pace], source: Source, now: Instant) {
 }
 
 /// Searches for a rejected document without a pause. Any other error may be an outage, unless a smaller call succeeds.
-fn failed(documents: usize, failure: &Failure) -> Step {
+fn failed(documents: usize, failure: &Failure) -> SendOutcome {
     let may_be_outage = documents == 1 && !failure.is_permanent();
-    Step::Failed { documents, pause: failure.outage_delay().or(may_be_outage.then_some(Duration::ZERO)) }
+    SendOutcome::Failed { documents, pause: failure.outage_delay().or(may_be_outage.then_some(Duration::ZERO)) }
 }
 
 #[cfg(test)]
@@ -575,11 +577,11 @@ mod tests {
         let now = Instant::now();
         let mut pace = pace(now);
         for (documents, expected) in [(256, 128), (3, 1), (1, 1)] {
-            pace.update(&Step::Failed { documents, pause: None }, 256, now);
+            pace.update(&SendOutcome::Failed { documents, pause: None }, 256, now);
             assert_eq!(pace.size, expected);
         }
         for _ in 0..22 {
-            pace.update(&Step::Sent { documents: 1, is_recorded: true }, 256, now);
+            pace.update(&SendOutcome::Sent { documents: 1, is_recorded: true }, 256, now);
         }
         assert_eq!(pace.size, 256);
     }
