@@ -41,10 +41,10 @@ pub(crate) struct Unhandled {
     /// Whether one of `filtered` has a handler, so that later events must not overtake it.
     has_handled: bool,
     check_at: Instant,
-    step: Step,
+    step: CheckPhase,
 }
 
-enum Step {
+enum CheckPhase {
     Idle,
     /// The record is being read for this many of the filtered deliveries.
     Checking(usize),
@@ -63,7 +63,7 @@ impl Unhandled {
             filtered: Vec::new(),
             has_handled: false,
             check_at: now,
-            step: Step::Idle,
+            step: CheckPhase::Idle,
         }
     }
 
@@ -72,7 +72,7 @@ impl Unhandled {
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        matches!(self.step, Step::Idle)
+        matches!(self.step, CheckPhase::Idle)
     }
 
     /// Returns the earliest time at which a waiting delivery was read from a log.
@@ -138,14 +138,14 @@ impl Unhandled {
         let is_due = must_hurry || !self.may_wait || self.is_full() || self.check_at <= now;
         (is_due && self.is_idle() && !self.filtered.is_empty()).then(|| {
             self.check_at = now + FILTER_DELAY;
-            self.step = Step::Checking(self.filtered.len());
+            self.step = CheckPhase::Checking(self.filtered.len());
             self.filtered.iter().map(UnackedDelivery::event).collect()
         })
     }
 
     /// Sorts the filtered deliveries by the new record. Without one, they wait for another check.
     pub(crate) fn finish_check(&mut self, record: Option<Record>, scheduler: &mut Scheduler, now: Instant) {
-        let Step::Checking(count) = mem::replace(&mut self.step, Step::Idle) else { return };
+        let CheckPhase::Checking(count) = mem::replace(&mut self.step, CheckPhase::Idle) else { return };
         let Some(record) = record else { return };
         self.record = record;
         self.has_handled = false;
@@ -161,19 +161,19 @@ impl Unhandled {
                 confirmed.push(delivery);
             }
         }
-        self.step = Step::Confirmed(confirmed);
+        self.step = CheckPhase::Confirmed(confirmed);
     }
 
     /// Returns the deliveries to acknowledge. Call [`finish_filtering`](Self::finish_filtering) afterwards.
     pub(crate) fn take_confirmed(&mut self) -> Option<Vec<UnackedDelivery>> {
-        let Step::Confirmed(confirmed) = &mut self.step else { return None };
+        let CheckPhase::Confirmed(confirmed) = &mut self.step else { return None };
         let confirmed = mem::take(confirmed);
-        self.step = Step::Acknowledging;
+        self.step = CheckPhase::Acknowledging;
         Some(confirmed)
     }
 
     pub(crate) fn finish_filtering(&mut self) {
-        self.step = Step::Idle;
+        self.step = CheckPhase::Idle;
     }
 
     /// Drops the waiting deliveries without acknowledging them.
@@ -181,7 +181,7 @@ impl Unhandled {
         self.batched.clear();
         self.filtered.clear();
         self.has_handled = false;
-        if let Step::Checking(count) = &mut self.step {
+        if let CheckPhase::Checking(count) = &mut self.step {
             *count = 0;
         }
     }
