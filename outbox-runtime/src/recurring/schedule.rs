@@ -57,7 +57,7 @@ pub enum Missed {
 }
 
 /// The changes of one transaction.
-pub(super) struct Step {
+pub(super) struct ScheduleChange {
     /// The due time of the event to append.
     pub(super) append: Option<DateTime<Utc>>,
     /// Replaces the stored occurrence. `None` if the schedule has ended.
@@ -97,12 +97,12 @@ impl Schedule {
         stored: Option<&StoredOccurrence>,
         started_at: DateTime<Utc>,
         now: DateTime<Utc>,
-    ) -> Result<Option<Step>, String> {
-        let store = |next| Step { append: None, next: Some(next) };
+    ) -> Result<Option<ScheduleChange>, String> {
+        let store = |next| ScheduleChange { append: None, next: Some(next) };
         let Some(stored) = stored else { return Ok(self.next(now)?.map(store)) };
         let current = stored.occurrence;
         if let Some(requested_at) = stored.requested_at() {
-            return Ok(Some(Step { append: Some(requested_at), next: Some(current) }));
+            return Ok(Some(ScheduleChange { append: Some(requested_at), next: Some(current) }));
         }
         let is_own = self.next(current.after)?.is_some_and(|own| own.due_at == current.due_at);
         if current.due_at <= now {
@@ -133,14 +133,14 @@ impl Schedule {
         Ok(self.next(window_start)?.map(|own| own.due_at).filter(|due_at| *due_at > current.due_at))
     }
 
-    fn fire(&self, mut current: Occurrence, now: DateTime<Utc>) -> Result<Step, String> {
+    fn fire(&self, mut current: Occurrence, now: DateTime<Utc>) -> Result<ScheduleChange, String> {
         for _ in 0..MAX_SKIPPED {
             match self.next(current.due_at)? {
                 Some(next) if self.missed == Missed::Last && next.due_at <= now => current = next,
-                next => return Ok(Step { append: Some(current.due_at), next }),
+                next => return Ok(ScheduleChange { append: Some(current.due_at), next }),
             }
         }
-        Ok(Step { append: None, next: Some(current) })
+        Ok(ScheduleChange { append: None, next: Some(current) })
     }
 }
 
