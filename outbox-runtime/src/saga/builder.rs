@@ -6,8 +6,8 @@ use uuid::Uuid;
 
 use super::{
     definition::{
-        Action, Definition, Message, Reply, Step, Subscription, TransitionError, Trigger, Undo, UnusedFn, UnusedRule,
-        UpdateFn, Work,
+        Action, Definition, Message, Reply, StepDefinition, Subscription, TransitionError, Trigger, Undo, UnusedFn,
+        UnusedRule, UpdateFn, Work,
     },
     progress::{Cause, Phase, StoredState, UnusedReason},
 };
@@ -84,7 +84,7 @@ impl Saga {
 
     /// Returns whether any step, even a disabled one, waits for an outside event.
     pub(crate) fn has_waits(&self) -> bool {
-        self.0.steps.iter().any(Step::is_wait)
+        self.0.steps.iter().any(StepDefinition::is_wait)
     }
 
     /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
@@ -430,7 +430,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     }
 
     fn add_step(&mut self, name: &'static str, work: Work) {
-        self.definition.steps.push(Step { name, stored_as: None, work, undo: None, is_disabled: false });
+        self.definition.steps.push(StepDefinition { name, stored_as: None, work, undo: None, is_disabled: false });
     }
 
     fn add_reply<E: Payload>(
@@ -477,7 +477,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         }
     }
 
-    fn current_step(&mut self) -> Option<&mut Step> {
+    fn current_step(&mut self) -> Option<&mut StepDefinition> {
         if self.definition.steps.is_empty() {
             self.fail(None, "call `step` before declaring its replies or options".into());
         }
@@ -532,7 +532,7 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
     })
 }
 
-fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool) -> Option<&'static str> {
+fn step_problem(definition: &Definition, step: &StepDefinition, is_past_irreversible: bool) -> Option<&'static str> {
     let has_success_reply = |phase| definition.has_success_reply(step.name, phase);
     let is_read = |action: &Action| definition.reads(action.event_type);
     let (timeout, is_command_read) = match &step.work {

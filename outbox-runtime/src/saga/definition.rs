@@ -80,7 +80,7 @@ pub(super) enum Work {
     Wait(Duration),
 }
 
-pub(super) struct Step {
+pub(super) struct StepDefinition {
     /// After validation, this is the original name, which instances store.
     pub(super) name: &'static str,
     /// Replaces `name` after validation.
@@ -91,7 +91,7 @@ pub(super) struct Step {
     pub(super) is_disabled: bool,
 }
 
-impl Step {
+impl StepDefinition {
     /// Returns the original name, if declared, and the current one.
     pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
         self.stored_as.into_iter().chain([self.name])
@@ -157,7 +157,7 @@ pub(super) struct Definition {
     pub(super) name: &'static str,
     pub(super) retention: Option<Duration>,
     pub(super) buffer_timeout: Duration,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<StepDefinition>,
     pub(super) unused_rules: Vec<UnusedRule>,
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) on_completed: Option<CommandFn>,
@@ -171,12 +171,12 @@ pub(super) struct Definition {
 }
 
 impl Definition {
-    pub(super) fn enabled_steps(&self) -> impl Iterator<Item = &Step> {
+    pub(super) fn enabled_steps(&self) -> impl Iterator<Item = &StepDefinition> {
         self.steps.iter().filter(|step| !step.is_disabled)
     }
 
     /// Returns the definition of an instance's step. A wait can replace a command, but not the reverse.
-    pub(super) fn step(&self, planned: &PlannedStep) -> Option<&Step> {
+    pub(super) fn step(&self, planned: &PlannedStep) -> Option<&StepDefinition> {
         let mut steps = self.steps.iter();
         steps.find(|step| (step.is_wait() || !planned.is_wait) && step.name == planned.name)
     }

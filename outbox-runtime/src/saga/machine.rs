@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 
 use super::{
     builder::Saga,
-    definition::{Action, Definition, Message, Reply, StartFn, Step, TransitionError, Undo, Work},
+    definition::{Action, Definition, Message, Reply, StartFn, StepDefinition, TransitionError, Undo, Work},
     progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::{Envelope, reply_to};
@@ -260,7 +260,7 @@ impl<'a> Machine<'a> {
         Transition { progress, message, timeout: None }
     }
 
-    pub(super) fn step(self, progress: &Progress) -> Result<&'a Step, TransitionError> {
+    pub(super) fn step(self, progress: &Progress) -> Result<&'a StepDefinition, TransitionError> {
         let name = progress.step();
         let found = progress.plan.get(progress.position).and_then(|planned| self.definition.step(planned));
         found.ok_or_else(|| TransitionError::UnknownStep(name.to_owned()))
