@@ -7,7 +7,7 @@ use crate::event::diff::ADDED_FIELDS;
 
 /// One step of a path into a payload.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Step {
+pub(super) enum PathStep {
     /// A field, or an element of a tuple.
     Key(String),
     /// All items of a list, or all values of a map.
@@ -19,7 +19,7 @@ pub(super) enum Step {
 /// The part of a payload that a subschema describes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Place {
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<PathStep>,
     /// Whether it is inside an untagged enum, or inside an optional enum that is flattened.
     pub(super) is_untagged: bool,
     /// Whether it is an inner level of a recursive type, which `steps` cannot reach. The first level has its own place.
@@ -28,10 +28,10 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) fn field(&self, name: &str) -> Self {
-        self.join(Step::Key(name.to_owned()))
+        self.join(PathStep::Key(name.to_owned()))
     }
 
-    fn join(&self, step: Step) -> Self {
+    fn join(&self, step: PathStep) -> Self {
         let mut inner = self.clone();
         inner.steps.push(step);
         inner
@@ -39,13 +39,17 @@ impl Place {
 
     /// Returns the JSON Pointers of the values that `payload` has at this place.
     pub(super) fn pointers(&self, payload: &Value) -> Vec<String> {
-        let follow = |pointer: String, step: &Step| {
+        let follow = |pointer: String, step: &PathStep| {
             let child = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
             match (step, payload.pointer(&pointer)) {
-                (Step::Key(key), _) => vec![child(key)],
-                (Step::Each, Some(Value::Array(items))) => (0..items.len()).map(|at| child(&at.to_string())).collect(),
-                (Step::Each, Some(Value::Object(entries))) => entries.keys().map(|key| child(key)).collect(),
-                (Step::Tagged(tag, names), Some(object)) if object.get(tag).is_some_and(|one| names.contains(one)) => {
+                (PathStep::Key(key), _) => vec![child(key)],
+                (PathStep::Each, Some(Value::Array(items))) => {
+                    (0..items.len()).map(|at| child(&at.to_string())).collect()
+                }
+                (PathStep::Each, Some(Value::Object(entries))) => entries.keys().map(|key| child(key)).collect(),
+                (PathStep::Tagged(tag, names), Some(object))
+                    if object.get(tag).is_some_and(|one| names.contains(one)) =>
+                {
                     vec![pointer]
                 }
                 _ => Vec::new(),
@@ -122,7 +126,7 @@ fn walk(old: &Value, new: &mut Value, place: Place, edit: Edit<'_>) {
         let Some(before) = old.get(keyword) else { continue };
         match (keyword.as_str(), value) {
             ("items" | "additionalProperties" | "unevaluatedProperties", value) => {
-                walk(before, value, place.join(Step::Each), edit);
+                walk(before, value, place.join(PathStep::Each), edit);
             }
             ("properties" | "patternProperties" | "$defs", Value::Object(parts)) => {
                 for (name, part) in parts {
@@ -130,7 +134,7 @@ fn walk(old: &Value, new: &mut Value, place: Place, edit: Edit<'_>) {
                     let inner = match keyword.as_str() {
                         "properties" => place.field(name),
                         "$defs" => Place { is_recursive: true, ..Place::default() },
-                        _ => place.join(Step::Each),
+                        _ => place.join(PathStep::Each),
                     };
                     walk(before, part, inner, edit);
                 }
@@ -146,7 +150,7 @@ fn walk(old: &Value, new: &mut Value, place: Place, edit: Edit<'_>) {
             ("oneOf", Value::Array(branches)) => {
                 for branch in branches {
                     let Some((_, before)) = find_variant(old, branch) else { continue };
-                    let step = tag.map(|tag| Step::Tagged(tag.to_owned(), variant_names(before, Some(tag))));
+                    let step = tag.map(|tag| PathStep::Tagged(tag.to_owned(), variant_names(before, Some(tag))));
                     walk(before, branch, step.map_or_else(|| place.clone(), |step| place.join(step)), edit);
                 }
             }

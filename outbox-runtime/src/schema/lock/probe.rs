@@ -9,7 +9,7 @@ use super::{
     decode::{read, upcast},
 };
 use crate::schema::{
-    pairing::{Place, Step},
+    pairing::{PathStep, Place},
     samples::{Rejection, generate},
 };
 
@@ -65,7 +65,7 @@ impl<'a> DecodeProbe<'a> {
     /// Removes `field` from each payload that has it.
     fn omissions(&self, field: &Place) -> impl Iterator<Item = Value> {
         self.positions(field).filter_map(|(payload, pointer)| {
-            let Step::Key(name) = field.steps.last()? else { return None };
+            let PathStep::Key(name) = field.steps.last()? else { return None };
             let mut without = payload.clone();
             without.pointer_mut(pointer.rsplit_once('/')?.0)?.as_object_mut()?.remove(name);
             Some(without)
