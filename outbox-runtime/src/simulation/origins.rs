@@ -20,7 +20,7 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+enum ScriptStep {
     Wait(u32),
     WaitMillis(u32),
     Pause(bool),
@@ -28,10 +28,10 @@ enum Step {
     Close,
     Shutdown,
 }
-use Step::{Close, EndJob, Pause, Shutdown, Wait, WaitMillis};
+use ScriptStep::{Close, EndJob, Pause, Shutdown, Wait, WaitMillis};
 
 /// Starts the first of two events, and then compares the commands after each step.
-fn check(origin: Origin, steps: &[(Step, &str)]) {
+fn check(origin: Origin, steps: &[(ScriptStep, &str)]) {
     let config = Config { concurrency: Some(1), ..Config::default() };
     let resources = resources(&config);
     let mut state = LoopState::new(&config, origin, record(), resources.clone(), now());
