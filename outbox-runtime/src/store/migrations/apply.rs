@@ -14,7 +14,7 @@ use sea_orm::DatabaseConnection;
 use super::{
     error::MigrateError,
     format_0, placement,
-    plan::{self, Step},
+    plan::{self, SchemaPlan},
     schema::Schema,
     script::{self, INITIAL_REVISION},
     second_inbox,
@@ -145,7 +145,7 @@ async fn perform(
     Ok(Outcome::Done(changed))
 }
 
-async fn upgrade_all(session: &Session, steps: &[Step]) -> Result<(), MigrateError> {
+async fn upgrade_all(session: &Session, steps: &[SchemaPlan]) -> Result<(), MigrateError> {
     if steps.is_empty() {
         return Ok(());
     }
@@ -154,7 +154,7 @@ async fn upgrade_all(session: &Session, steps: &[Step]) -> Result<(), MigrateErr
     if let Some(step) = steps.iter().find(|step| step.has_second_inbox()) {
         second_inbox::discard(session, &step.objects).await?;
     }
-    for Step { schema, from, .. } in steps {
+    for SchemaPlan { schema, from, .. } in steps {
         let from = from.unwrap_or(INITIAL_REVISION);
         let mut script = script::upgrade(*schema, session.dialect(), from);
         if session.dialect() == Dialect::Postgres {
@@ -180,7 +180,12 @@ async fn upgrade(session: &Session, script: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-async fn create_all(session: &Session, steps: &[Step], namespace: Option<&str>, lanes: u16) -> Result<(), StoreError> {
+async fn create_all(
+    session: &Session,
+    steps: &[SchemaPlan],
+    namespace: Option<&str>,
+    lanes: u16,
+) -> Result<(), StoreError> {
     if let Some(namespace) = namespace.filter(|_| !steps.is_empty()) {
         // SeaORM's `Migrator::fresh` drops the tables in `public`, but leaves functions that would hide the new ones.
         for step in steps {
@@ -189,7 +194,7 @@ async fn create_all(session: &Session, steps: &[Step], namespace: Option<&str>, 
         let create = script::create_namespace(namespace);
         session.execute(&format!("{create}; SET LOCAL search_path = \"{namespace}\"")).await?;
     }
-    for Step { schema, objects, .. } in steps {
+    for SchemaPlan { schema, objects, .. } in steps {
         create(session, *schema, lanes, objects).await?;
         upgrade(session, &script::upgrade(*schema, session.dialect(), INITIAL_REVISION)).await?;
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::db::{Dialect, StoreError};
 
 /// The work that one schema needs.
-pub(super) struct Step {
+pub(super) struct SchemaPlan {
     pub(super) schema: Schema,
     /// The revision to upgrade from, or `None` if the tables must be created.
     pub(super) from: Option<u16>,
@@ -21,14 +21,14 @@ pub(super) struct Step {
     pub(super) objects: Vec<Object>,
 }
 
-impl Step {
+impl SchemaPlan {
     pub(super) fn has_second_inbox(&self) -> bool {
         self.schema == Schema::Inbox && self.from == Some(0) && !self.objects.is_empty()
     }
 }
 
 /// Returns `None` if `schema` is up to date.
-pub(super) async fn to_migrate(session: &Session, schema: Schema) -> Result<Option<Step>, MigrateError> {
+pub(super) async fn to_migrate(session: &Session, schema: Schema) -> Result<Option<SchemaPlan>, MigrateError> {
     let (dialect, meta) = (session.dialect(), schema.meta_table());
     let objects = session.objects(schema).await?;
     let found = read_columns(session, schema).await?;
@@ -42,7 +42,7 @@ pub(super) async fn to_migrate(session: &Session, schema: Schema) -> Result<Opti
         // Resuming an interrupted migration would give existing sequences a new producer ID.
         let has_table = objects.iter().any(|object| object.name == "outbox_sequences");
         if !has_table || !session.exists("SELECT 1 FROM outbox_sequences LIMIT 1").await? {
-            return Ok(Some(Step { schema, from: None, objects }));
+            return Ok(Some(SchemaPlan { schema, from: None, objects }));
         }
         // Another Galera node may have migrated and saved since the revision was read.
         read_revisions(session, schema, &found, meta).await?.ok_or_else(|| MigrateError::missing_version(meta))?
@@ -64,10 +64,10 @@ pub(super) async fn to_migrate(session: &Session, schema: Schema) -> Result<Opti
     check_marked(
         objects.iter().filter(|object| schema.tables().contains(&object.name) && !expected.contains_key(object.name)),
     )?;
-    Ok((from < REVISION).then_some(Step { schema, from: Some(from), objects }))
+    Ok((from < REVISION).then_some(SchemaPlan { schema, from: Some(from), objects }))
 }
 
-async fn from_old_inbox(session: &Session, found: &Columns, objects: Vec<Object>) -> Result<Step, MigrateError> {
+async fn from_old_inbox(session: &Session, found: &Columns, objects: Vec<Object>) -> Result<SchemaPlan, MigrateError> {
     let (schema, meta) = (Schema::Inbox, format_0::INBOX_META);
     // The upgrade replaces and renames a view. If two nodes do so at once, MariaDB 10.11 can deadlock one of them.
     let galera = "SHOW VARIABLES WHERE Variable_name = 'wsrep_on' AND Value = 'ON'";
@@ -83,7 +83,7 @@ async fn from_old_inbox(session: &Session, found: &Columns, objects: Vec<Object>
     if !found.has(schema.meta_table(), "only_row") {
         check_marked(&objects)?;
     }
-    let step = Step { schema, from: Some(0), objects };
+    let step = SchemaPlan { schema, from: Some(0), objects };
     if step.has_second_inbox() {
         second_inbox::check(session, &step.objects).await?;
     }
