@@ -31,7 +31,7 @@ use super::{
     queue::Message,
     recorder::Recorder,
     schedule::Schedule,
-    transcript::{Step, Transcript},
+    transcript::{Transcript, TranscriptStep},
     worker::{Worker, next_work},
 };
 use crate::{
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// Returns the time of the start, and all steps since.
-    pub(super) fn history(&self) -> (DateTime<Utc>, &[Step]) {
+    pub(super) fn history(&self) -> (DateTime<Utc>, &[TranscriptStep]) {
         (self.started_at, self.recorder.steps())
     }
 

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{
     chains::{Chains, TimerChains},
     error::TestError,
-    transcript::{Detail, RecordedDelivery, Step},
+    transcript::{Detail, RecordedDelivery, TranscriptStep},
 };
 use crate::{
     clock,
@@ -22,7 +22,7 @@ use crate::{
 
 #[derive(Default)]
 pub(super) struct Recorder {
-    steps: Vec<Step>,
+    steps: Vec<TranscriptStep>,
     /// Each event's number. Unlike IDs, the numbers are the same in every run.
     events: HashMap<Uuid, usize>,
     /// The number of the first event with each aggregate ID.
@@ -35,7 +35,7 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(super) fn steps(&self) -> &[Step] {
+    pub(super) fn steps(&self) -> &[TranscriptStep] {
         &self.steps
     }
 
@@ -130,8 +130,8 @@ impl Recorder {
     }
 
     fn push(&mut self, text: String, detail: Detail) {
-        self.steps.extend(seed::take_notes().into_iter().map(Step::note));
-        self.steps.push(Step { at: clock::now(), text, detail });
+        self.steps.extend(seed::take_notes().into_iter().map(TranscriptStep::note));
+        self.steps.push(TranscriptStep { at: clock::now(), text, detail });
     }
 }
 

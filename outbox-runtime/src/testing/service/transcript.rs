@@ -33,7 +33,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Transcript {
     started_at: DateTime<Utc>,
-    steps: Vec<Step>,
+    steps: Vec<TranscriptStep>,
     problems: Vec<Problem>,
 }
 
@@ -52,13 +52,13 @@ pub struct RecordedDelivery {
 }
 
 #[derive(Clone)]
-pub(super) struct Step {
+pub(super) struct TranscriptStep {
     pub(super) at: DateTime<Utc>,
     pub(super) text: String,
     pub(super) detail: Detail,
 }
 
-impl Step {
+impl TranscriptStep {
     pub(super) fn note(text: String) -> Self {
         Self { at: clock::now(), text, detail: Detail::None }
     }
@@ -72,7 +72,7 @@ pub(super) enum Detail {
 }
 
 impl Transcript {
-    pub(super) fn new(started_at: DateTime<Utc>, steps: Vec<Step>, problems: Vec<Problem>) -> Self {
+    pub(super) fn new(started_at: DateTime<Utc>, steps: Vec<TranscriptStep>, problems: Vec<Problem>) -> Self {
         Self { started_at, steps, problems }
     }
 
@@ -106,7 +106,7 @@ impl Transcript {
     }
 
     pub(super) fn add_notes(&mut self, notes: Vec<String>) {
-        self.steps.extend(notes.into_iter().map(Step::note));
+        self.steps.extend(notes.into_iter().map(TranscriptStep::note));
     }
 
     pub(super) fn started_at(&self) -> DateTime<Utc> {
