@@ -12,7 +12,7 @@ use crate::{
     consumer::{
         lifecycle::{
             beginning::Beginning,
-            step::{Action, Facts, Step, next_step},
+            step::{Action, Facts, LifecycleStep, next_step},
         },
         scheduling::state::Origin,
     },
@@ -34,9 +34,9 @@ pub(super) async fn take_turns(process: &Process<'_>) {
     while !process.shutdown.is_cancelled() {
         match lifecycle.prepare().await {
             None => sleep(Duration::from_millis(50)).await,
-            Some(Step::Wait(limit)) => sleep(limit.min(SECOND)).await,
-            Some(Step::CatchUp) => turn::run(process, &lifecycle.record, Origin::Logs).await,
-            Some(Step::Live) => turn::run(process, &lifecycle.record, live).await,
+            Some(LifecycleStep::Wait(limit)) => sleep(limit.min(SECOND)).await,
+            Some(LifecycleStep::CatchUp) => turn::run(process, &lifecycle.record, Origin::Logs).await,
+            Some(LifecycleStep::Live) => turn::run(process, &lifecycle.record, live).await,
             Some(step) => panic!("{step:?} is not simulated"),
         }
     }
@@ -50,14 +50,14 @@ struct Lifecycle<'a> {
 
 impl Lifecycle<'_> {
     /// Returns the role, or `None` if a query has failed.
-    async fn prepare(&mut self) -> Option<Step> {
+    async fn prepare(&mut self) -> Option<LifecycleStep> {
         self.update(|_| {}).await?;
         self.facts.begin_turn(&self.record);
         self.facts.was_standby = self.process.role.get() == ConsumerState::Standby;
         loop {
             let step = next_step(&self.process.config, &self.record, &self.facts);
             self.process.trace(step);
-            let Step::Do(action) = step else { return Some(step) };
+            let LifecycleStep::Do(action) = step else { return Some(step) };
             self.perform(action).await?;
             self.facts.complete(action);
         }

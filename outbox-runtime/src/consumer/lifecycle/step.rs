@@ -25,11 +25,11 @@ use crate::{
 
 pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const IDLE: Step = Step::Wait(Duration::MAX);
+const IDLE: LifecycleStep = LifecycleStep::Wait(Duration::MAX);
 
 /// An action, or the instance's role for the rest of the turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum LifecycleStep {
     Do(Action),
     /// Waits for the next read of the record, but at most this long.
     Wait(Duration),
@@ -151,39 +151,39 @@ impl Facts {
     }
 
     /// Makes `action` the next step, unless this turn has performed it.
-    fn require(&self, action: Action) -> ControlFlow<Step> {
-        if self.done.contains(&action) { Continue(()) } else { Break(Step::Do(action)) }
+    fn require(&self, action: Action) -> ControlFlow<LifecycleStep> {
+        if self.done.contains(&action) { Continue(()) } else { Break(LifecycleStep::Do(action)) }
     }
 
-    fn require_if(&self, is_needed: bool, action: Action) -> ControlFlow<Step> {
+    fn require_if(&self, is_needed: bool, action: Action) -> ControlFlow<LifecycleStep> {
         if is_needed { self.require(action) } else { Continue(()) }
     }
 
     /// Claims the lease if it is free. Continues with whether this instance has it.
-    fn claim_lease(&self) -> ControlFlow<Step, bool> {
+    fn claim_lease(&self) -> ControlFlow<LifecycleStep, bool> {
         self.require_if(self.lease == Lease::Free, Action::ClaimLease)?;
         Continue(self.lease == Lease::Own)
     }
 
-    fn release_lease(&self) -> ControlFlow<Step> {
+    fn release_lease(&self) -> ControlFlow<LifecycleStep> {
         self.require_if(self.lease == Lease::Own, Action::ReleaseLease)
     }
 
-    fn wait_for_lease(&self) -> Step {
-        if let Lease::Taken(left) = self.lease { Step::Wait(left) } else { IDLE }
+    fn wait_for_lease(&self) -> LifecycleStep {
+        if let Lease::Taken(left) = self.lease { LifecycleStep::Wait(left) } else { IDLE }
     }
 
     /// Reports `state`, and then takes `role`.
-    fn finish(&self, state: ConsumerState, role: Step) -> Decision {
+    fn finish(&self, state: ConsumerState, role: LifecycleStep) -> Decision {
         self.require(Action::Report(state))?;
         Continue(role)
     }
 }
 
 /// Breaks with the first missing action, or else continues with the role.
-type Decision = ControlFlow<Step, Step>;
+type Decision = ControlFlow<LifecycleStep, LifecycleStep>;
 
-pub(crate) fn next_step(config: &Config, record: &Record, facts: &Facts) -> Step {
+pub(crate) fn next_step(config: &Config, record: &Record, facts: &Facts) -> LifecycleStep {
     let (Break(step) | Continue(step)) = decide(config, record, facts);
     step
 }
@@ -295,9 +295,9 @@ fn retry_halt(facts: &Facts, delay: Duration) -> Decision {
     if !delay.is_zero() || has_attempted {
         facts.release_lease()?;
         // Without a backoff, other instances would never find the lease free.
-        return Continue(Step::Wait(delay.max(MIN_POLL_INTERVAL)));
+        return Continue(LifecycleStep::Wait(delay.max(MIN_POLL_INTERVAL)));
     }
-    Continue(if facts.claim_lease()? { Step::Retry } else { IDLE })
+    Continue(if facts.claim_lease()? { LifecycleStep::Retry } else { IDLE })
 }
 
 fn stand_by(config: &Config, record: &Record, facts: &Facts) -> Decision {
@@ -320,7 +320,7 @@ fn catch_up(facts: &Facts) -> Decision {
     if !facts.can_catch_up {
         return facts.finish(ConsumerState::Waiting, IDLE);
     }
-    take_work(facts, ConsumerState::CatchingUp, if facts.is_paused { IDLE } else { Step::CatchUp })
+    take_work(facts, ConsumerState::CatchingUp, if facts.is_paused { IDLE } else { LifecycleStep::CatchUp })
 }
 
 fn run_live(config: &Config, record: &Record, facts: &Facts) -> Decision {
@@ -329,10 +329,10 @@ fn run_live(config: &Config, record: &Record, facts: &Facts) -> Decision {
         facts.release_lease()?;
     }
     facts.require_if(facts.subscription.is_some(), Action::UnprotectLog)?;
-    take_work(facts, ConsumerState::Running, Step::Live)
+    take_work(facts, ConsumerState::Running, LifecycleStep::Live)
 }
 
-fn take_work(facts: &Facts, state: ConsumerState, role: Step) -> Decision {
+fn take_work(facts: &Facts, state: ConsumerState, role: LifecycleStep) -> Decision {
     // An older release may have parked events while this one stood by.
     facts.require_if(facts.was_standby, Action::RescheduleParked)?;
     facts.finish(state, role)
@@ -387,7 +387,7 @@ mod tests {
             let mut steps = Vec::new();
             let role = loop {
                 let step = next_step(&self.config, &self.record, &self.facts);
-                let Step::Do(action) = step else { break step };
+                let LifecycleStep::Do(action) = step else { break step };
                 if action == Action::ClaimLease {
                     self.facts.lease = Lease::Own;
                 }

@@ -21,7 +21,7 @@ use super::{
     preflight::StandbyChecks,
     rebuild,
     record_poll::RecordPoll,
-    step::{Action, Facts, Step, next_step},
+    step::{Action, Facts, LifecycleStep, next_step},
     switching,
 };
 use crate::{
@@ -77,7 +77,7 @@ pub(crate) enum TurnError {
     Fatal(#[from] ConsumerError),
 }
 
-/// The last [`Step`] of a turn, with the data that it needs.
+/// The last [`LifecycleStep`] of a turn, with the data that it needs.
 pub(crate) enum Role {
     /// Waits until the record changes or this timeout expires.
     Wait(Duration),
@@ -371,22 +371,22 @@ impl<'a> Lifecycle<'a> {
                 kept.facts.lease = store.registry.lease(&loaded.entry);
                 kept.facts.is_paused = loaded.entry.is_paused;
                 match next_step(config, &loaded.entry.record, &kept.facts) {
-                    Step::Do(action) => {
+                    LifecycleStep::Do(action) => {
                         if self.perform(action, reader, kept, &mut loaded).await?.is_break() {
                             return Ok(Role::IDLE);
                         }
                         kept.facts.complete(action);
                     }
-                    Step::Wait(limit) => return Ok(Role::Wait(limit)),
-                    Step::Retry => {
+                    LifecycleStep::Wait(limit) => return Ok(Role::Wait(limit)),
+                    LifecycleStep::Retry => {
                         let Some(halt) = loaded.halt else { return Ok(Role::IDLE) };
                         if halt.due_in != Some(Duration::ZERO) {
                             store.parked.reschedule_failed(db).await?;
                         }
                         return Ok(Role::Retry(loaded.entry.record, halt));
                     }
-                    Step::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
-                    Step::Live => return Ok(Role::Live(loaded.entry.record)),
+                    LifecycleStep::CatchUp => return Ok(Role::CatchUp(loaded.entry.record, loaded.logs)),
+                    LifecycleStep::Live => return Ok(Role::Live(loaded.entry.record)),
                 }
             }
         })
