@@ -65,7 +65,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const BATCH: u16 = 256;
 /// After a start, outage or pause, deadlines wait until the consumer has been idle for this long, so that replies which
 /// are queued in the broker do not count as timeouts.
-const QUIET_PERIOD: Duration = Duration::from_secs(2);
+const IDLE_PERIOD: Duration = Duration::from_secs(2);
 /// The limit of that wait for a consumer that is never idle, once it has read as many events as it was behind.
 const MAX_CATCH_UP: Duration = Duration::from_secs(30);
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
@@ -833,7 +833,7 @@ impl CatchUp {
         // A source can be silent despite a backlog, while it rejoins its group or other instances read their
         // assignment.
         let is_drained = lag == 0 || now - self.lowest_lag.1 >= MAX_CATCH_UP;
-        let is_idle = now - self.idle_since >= QUIET_PERIOD && is_drained;
+        let is_idle = now - self.idle_since >= IDLE_PERIOD && is_drained;
         self.is_complete |= is_idle || (has_waited && received >= self.target);
         self.is_complete
     }
