@@ -477,11 +477,11 @@ impl<'a> LoopState<'a> {
 
     fn is_finished(&self, now: Instant) -> bool {
         // A statement that is cancelled would keep its connection after the turn.
-        let is_quiet = self.running_jobs == 0 && self.poll_at.is_some() && self.unhandled.is_idle();
+        let is_at_rest = self.running_jobs == 0 && self.poll_at.is_some() && self.unhandled.is_idle();
         match self.phase {
             Phase::Working | Phase::Paused | Phase::Stalled => false,
-            Phase::Draining => is_quiet && self.start_at.is_none(),
-            Phase::Ending { deadline } => is_quiet || deadline.is_some_and(|at| at <= now),
+            Phase::Draining => is_at_rest && self.start_at.is_none(),
+            Phase::Ending { deadline } => is_at_rest || deadline.is_some_and(|at| at <= now),
         }
     }
 }
