@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 /// The external calls of one instance.
 #[derive(Debug, Default)]
-pub(crate) struct Calls(Mutex<State>);
+pub(crate) struct Calls(Mutex<CallsState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct CallsState {
     /// One for each running call.
     deadlines: Vec<Instant>,
     last_ended_at: Option<Instant>,
@@ -30,7 +30,7 @@ impl Calls {
         state.deadlines.iter().map(|deadline| now.min(*deadline)).max().max(state.last_ended_at)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, CallsState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
