@@ -85,7 +85,7 @@ struct Call {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ProbeState {
     faults: Faults,
     intervention: Option<Intervention>,
     observations: Observations,
@@ -95,7 +95,7 @@ struct State {
     passing: HashSet<Call>,
 }
 
-impl State {
+impl ProbeState {
     fn prevent(&mut self, hazard: Hazard, call: Call) -> bool {
         // Only a step's error identifies its call, so no other call fails second.
         let may_follow = call.step.is_some() && self.intervention == Some(Intervention::PreventedCall);
@@ -114,7 +114,7 @@ impl State {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ExplorationProbe(Arc<Mutex<Option<State>>>);
+pub(crate) struct ExplorationProbe(Arc<Mutex<Option<ProbeState>>>);
 
 impl ExplorationProbe {
     /// Returns the probe of the work item that an exploration is running. A fake server calls this from its own task.
@@ -123,7 +123,7 @@ impl ExplorationProbe {
     }
 
     pub(crate) fn begin(&self, faults: Faults) {
-        *self.state() = Some(State { faults, ..State::default() });
+        *self.state() = Some(ProbeState { faults, ..ProbeState::default() });
         test_run::with(|last: &mut Self| last.clone_from(self));
     }
 
@@ -141,7 +141,7 @@ impl ExplorationProbe {
     /// that made them would hide that the application ignores their errors.
     pub(crate) fn end_attempt(&self, error: &str) -> Option<Intervention> {
         let mut state = self.state();
-        let State { intervention, failing, passing, .. } = state.as_mut()?;
+        let ProbeState { intervention, failing, passing, .. } = state.as_mut()?;
         let is_named = |call: &Call| call.step.as_ref().is_some_and(|step| error.contains(&format!("step `{step}`")));
         passing.extend(failing.drain(..).max_by_key(is_named));
         intervention.take()
@@ -150,7 +150,7 @@ impl ExplorationProbe {
     /// Returns the error with which the transaction must roll back, if any. It causes no delay and uses no attempt.
     pub(crate) fn veto(&self, outcomes: &[Outcome]) -> Option<AttemptError> {
         let mut state = self.state();
-        let State { faults, intervention, observations, .. } = state.as_mut()?;
+        let ProbeState { faults, intervention, observations, .. } = state.as_mut()?;
         let applied = outcomes.iter().find_map(|outcome| match outcome {
             Outcome::Applied { info, .. } => info.event.clone(),
             _ => None,
@@ -198,7 +198,7 @@ impl ExplorationProbe {
             return false;
         }
         let mut state = self.state();
-        let Some(State { faults, intervention, observations, .. }) = state.as_mut() else { return false };
+        let Some(ProbeState { faults, intervention, observations, .. }) = state.as_mut() else { return false };
         let was_lost = observations
             .iter()
             .any(|(_, seen)| matches!(seen, Observation::LostResponse { step: lost } if lost == step));
@@ -227,7 +227,7 @@ impl ExplorationProbe {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Option<State>> {
+    fn state(&self) -> MutexGuard<'_, Option<ProbeState>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
