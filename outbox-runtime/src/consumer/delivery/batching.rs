@@ -54,11 +54,11 @@ pub(crate) struct BatchLimits {
 #[derive(Debug)]
 pub(crate) struct BatchSize {
     configured: usize,
-    state: Mutex<State>,
+    state: Mutex<BatchingState>,
 }
 
 #[derive(Debug)]
-struct State {
+struct BatchingState {
     limits: BatchLimits,
     /// A temporary maximum, and its end.
     ceiling: Option<(usize, Instant)>,
@@ -67,7 +67,7 @@ struct State {
 impl BatchSize {
     pub(crate) fn new(configured: usize) -> Self {
         let limits = BatchLimits { min: SMALLEST, max: INITIAL_MAX };
-        Self { configured, state: Mutex::new(State { limits, ceiling: None }) }
+        Self { configured, state: Mutex::new(BatchingState { limits, ceiling: None }) }
     }
 
     pub(crate) fn get(&self, now: Instant) -> BatchLimits {
@@ -107,7 +107,7 @@ impl BatchSize {
         (state.limits.max, state.ceiling) = (size, Some((size, now + COOLDOWN)));
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BatchingState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
