@@ -21,11 +21,11 @@ pub(crate) struct Presence {
     lease: Duration,
     /// Whether the loop has running jobs or waiting events.
     has_events: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<PresenceState>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct PresenceState {
     is_withdrawn: bool,
     /// Whether a [`LeaseGuard`] exists.
     is_sending: bool,
@@ -128,16 +128,16 @@ impl Presence {
         self.lease.max(HEARTBEAT_TIMEOUT)
     }
 
-    fn must_withdraw(&self, state: &State) -> bool {
+    fn must_withdraw(&self, state: &PresenceState) -> bool {
         // The last fifth of the lease is the time to notice the wait and to report it.
         state.is_withdrawn || state.pool_wait >= self.lease * 4 / 5
     }
 
-    fn has_gap(&self, state: &State, now: Instant) -> bool {
+    fn has_gap(&self, state: &PresenceState, now: Instant) -> bool {
         state.written_at.is_none_or(|at| (now - at).max(state.pool_wait) >= self.reset_window() / 6)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, PresenceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
