@@ -22,10 +22,10 @@ pub(crate) struct Throttle {
     max_retries: usize,
     /// The time in which [`FAILED_RETRIES`] may fail.
     period: Duration,
-    state: Mutex<State>,
+    state: Mutex<ThrottleState>,
 }
 
-struct State {
+struct ThrottleState {
     limiter: RateLimiter,
     retry_at: Instant,
     /// Until when waiting first attempts get every slot, to make up for the time that a failed retry took.
@@ -36,7 +36,7 @@ impl Throttle {
     /// Creates the limits for an instance in which `slots` jobs can make progress at once.
     pub(crate) fn new(config: &Config, slots: usize) -> Self {
         let now = Instant::now();
-        let state = State { limiter: RateLimiter::new(config.rate_limit), retry_at: now, yields_until: now };
+        let state = ThrottleState { limiter: RateLimiter::new(config.rate_limit), retry_at: now, yields_until: now };
         let period = config.retries.bounded(Duration::ZERO).min(Duration::from_secs(1));
         Self { max_retries: (slots / 2).max(1), period, state: Mutex::new(state) }
     }
@@ -77,7 +77,7 @@ impl Throttle {
         state.yields_until = now + duration;
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, ThrottleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
