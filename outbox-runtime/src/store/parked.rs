@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{
     parked_event::{Count, Group, ParkedEvent},
-    parked_selection::{Selection, TRACKED_TYPE},
+    parked_selection::{ParkedSelection, TRACKED_TYPE},
 };
 use crate::{
     db::{
@@ -25,7 +25,7 @@ use crate::{
 
 async fn query<T: FromRow + Send>(
     db: &DatabaseConnection,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
     columns: &str,
     clauses: &str,
 ) -> Result<Vec<T>, StoreError> {
@@ -40,7 +40,7 @@ async fn query<T: FromRow + Send>(
 /// Returns up to `limit` events, ordered by ID.
 pub(crate) async fn list(
     db: &DatabaseConnection,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
     limit: u32,
 ) -> Result<Vec<ParkedEvent>, StoreError> {
     let own = if selection.consumer.is_some() {
@@ -70,7 +70,7 @@ pub(crate) async fn list(
 /// Returns the ID and revision of every event, ordered by ID.
 pub(crate) async fn revisions(
     db: &DatabaseConnection,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
 ) -> Result<Vec<(Uuid, i64)>, StoreError> {
     query(db, selection, &format!("event_id, {} AS revision", selection.revision()), "ORDER BY event_id").await
 }
@@ -78,7 +78,7 @@ pub(crate) async fn revisions(
 const COUNT: &str = "count(*) AS total, max(changed_at) AS last_change";
 
 /// Returns the number of events, and the time at which the last of them changed.
-pub(crate) async fn count(db: &DatabaseConnection, selection: &Selection<'_>) -> Result<Count, StoreError> {
+pub(crate) async fn count(db: &DatabaseConnection, selection: &ParkedSelection<'_>) -> Result<Count, StoreError> {
     let (events, last_change) =
         query::<(u64, Option<DateTime<Utc>>)>(db, selection, COUNT, "").await?.pop().unwrap_or_default();
     Ok(Count { events, as_of: last_change.unwrap_or(DateTime::UNIX_EPOCH) })
@@ -87,7 +87,7 @@ pub(crate) async fn count(db: &DatabaseConnection, selection: &Selection<'_>) ->
 /// Returns the `limit` largest groups.
 pub(crate) async fn groups(
     db: &DatabaseConnection,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
     limit: u32,
 ) -> Result<Vec<Group>, StoreError> {
     let columns = format!(

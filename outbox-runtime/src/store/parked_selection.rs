@@ -2,8 +2,8 @@
 //!
 //! The outbox keeps its quarantined events in `outbox_holds`, and a consumer its parked ones in
 //! `outbox_consumer_parked`. An operator lists, counts and repairs both with the same filters, and a repair must affect
-//! the events that the list showed. A [`Selection`] therefore presents either table with the same columns, and gives
-//! all of those statements one condition.
+//! the events that the list showed. A [`ParkedSelection`] therefore presents either table with the same columns, and
+//! gives all of those statements one condition.
 
 use chrono::{DateTime, Utc};
 use sea_orm::Value;
@@ -21,7 +21,7 @@ pub(super) const TRACKED_TYPE: &str =
 
 /// A set of events.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Selection<'a> {
+pub(crate) struct ParkedSelection<'a> {
     /// `None` for the outbox.
     pub(crate) consumer: Option<&'a str>,
     pub(crate) filter: RepairFilter<'a>,
@@ -33,7 +33,7 @@ pub(crate) struct Selection<'a> {
     pub(crate) event_id: Option<Uuid>,
 }
 
-impl Selection<'_> {
+impl ParkedSelection<'_> {
     /// Returns a table named `q`. The outbox's has the same columns as `outbox_consumer_parked`.
     pub(super) fn table(&self) -> String {
         if self.consumer.is_some() {

@@ -42,7 +42,7 @@ use crate::{
     db::autocommit,
     event::Envelope,
     notify::signal,
-    store::{self, outbox::names, parked, parked_selection::Selection},
+    store::{self, outbox::names, parked, parked_selection::ParkedSelection},
 };
 
 const MAX_REPORTED_ERRORS: usize = 100;
@@ -74,7 +74,7 @@ pub async fn search(
     after: Option<Uuid>,
     limit: u32,
 ) -> Result<Vec<ParkedEvent>, AdminError> {
-    let selection = Selection { after, ..select(db, target, filter).await? };
+    let selection = ParkedSelection { after, ..select(db, target, filter).await? };
     Ok(parked::list(db, &selection, limit).await?)
 }
 
@@ -104,7 +104,7 @@ pub async fn find(
     target: Target<'_>,
     event_id: Uuid,
 ) -> Result<Option<ParkedEvent>, AdminError> {
-    let selection = Selection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
+    let selection = ParkedSelection { event_id: Some(event_id), ..select(db, target, &RepairFilter::default()).await? };
     let mut row = parked::list(db, &selection, 1).await?.pop();
     if row.is_none() && target == Target::Outbox {
         row = store::outbox::repair::find_corrupt(db, event_id).await?;
@@ -298,7 +298,8 @@ pub async fn skip_all(
     audit: Audit<'_>,
 ) -> Result<SkipReport, AdminError> {
     audit.validate_for(db)?;
-    let selection = Selection { changed_until: Some(counted.as_of), ..select_for_repair(db, target, filter).await? };
+    let selection =
+        ParkedSelection { changed_until: Some(counted.as_of), ..select_for_repair(db, target, filter).await? };
     let events = parked::revisions(db, &selection).await?;
     // A failure can commit after the count although its timestamp is earlier.
     if events.len() as u64 > counted.events {
@@ -340,13 +341,13 @@ async fn select<'a>(
     db: &DatabaseConnection,
     target: Target<'a>,
     filter: &RepairFilter<'a>,
-) -> Result<Selection<'a>, AdminError> {
+) -> Result<ParkedSelection<'a>, AdminError> {
     let consumer = if let Target::Consumer(name) = target { Some(name) } else { None };
     let aggregate_type = match filter.aggregate_type {
         Some(name) if consumer.is_none() => Some(names::resolve(db, name, None).await?),
         name => name.map(str::to_owned),
     };
-    Ok(Selection { consumer, filter: *filter, aggregate_type, ..Selection::default() })
+    Ok(ParkedSelection { consumer, filter: *filter, aggregate_type, ..ParkedSelection::default() })
 }
 
 /// Leaves out the parked events that may still be applied without a repair, unless the filter asks for them.
@@ -354,7 +355,7 @@ async fn select_for_repair<'a>(
     db: &DatabaseConnection,
     target: Target<'a>,
     filter: &RepairFilter<'a>,
-) -> Result<Selection<'a>, AdminError> {
+) -> Result<ParkedSelection<'a>, AdminError> {
     static QUARANTINED: Reason = Reason::Quarantined;
     let mut selection = select(db, target, filter).await?;
     if target != Target::Outbox {

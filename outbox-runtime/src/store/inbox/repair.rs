@@ -21,7 +21,7 @@ use crate::{
         read_committed,
     },
     event::{ANY_EVENT_TYPE, ERASED_TEXT, Envelope},
-    store::{parked_event::Reason, parked_selection::Selection, preview},
+    store::{parked_event::Reason, parked_selection::ParkedSelection, preview},
 };
 
 /// Returns the query for the event `$2`, unless it is only blocked by an earlier one.
@@ -76,7 +76,7 @@ pub(crate) async fn find(
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     consumer: &str,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;

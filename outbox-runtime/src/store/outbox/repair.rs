@@ -15,7 +15,7 @@ use crate::{
     event::{Envelope, Headers, StoredError, TENANT_HEADER, headers::tenant_of},
     store::{
         parked_event::ParkedEvent,
-        parked_selection::{Selection, TRACKED_TYPE},
+        parked_selection::{ParkedSelection, TRACKED_TYPE},
         preview,
     },
 };
@@ -81,7 +81,7 @@ fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
 /// Retries the selected events and returns their number.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
-    selection: &Selection<'_>,
+    selection: &ParkedSelection<'_>,
     [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
