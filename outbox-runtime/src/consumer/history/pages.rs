@@ -16,7 +16,7 @@ use crate::{
         inbox::record::{CatchUp, Record},
         outbox::{
             feed,
-            history::{self, Filter, LogRow, Range, Selection},
+            history::{self, Filter, LogRow, LogSelection, Range},
             route::Route,
             segments::Segment,
         },
@@ -48,7 +48,7 @@ struct Input<'a> {
 pub(crate) struct History<'a> {
     inputs: Vec<Input<'a>>,
     /// `None` if the consumer needs every event.
-    selection: Option<Selection>,
+    selection: Option<LogSelection>,
 }
 
 impl<'a> History<'a> {
@@ -60,7 +60,7 @@ impl<'a> History<'a> {
         let inputs: Vec<_> = logs.by_id().iter().filter_map(input).collect();
         // In a merge, the buffered rows of one log would lack an aggregate that another log adds to the selection.
         let may_select = inputs.len() == 1 && !config.has_unlisted_types && !record.coverage.handles(ANY_EVENT_TYPE);
-        let select = |sequence_names| Selection {
+        let select = |sequence_names| LogSelection {
             sequence_names,
             event_types: record.coverage.event_types().keys().cloned().collect(),
         };
@@ -110,7 +110,12 @@ impl<'a> History<'a> {
 }
 
 impl Input<'_> {
-    async fn read_feed(&mut self, start: i64, end: i64, selection: &mut Option<Selection>) -> Result<Page, StoreError> {
+    async fn read_feed(
+        &mut self,
+        start: i64,
+        end: i64,
+        selection: &mut Option<LogSelection>,
+    ) -> Result<Page, StoreError> {
         let mut next = end.min(start.saturating_add_unsigned(PAGE_ROWS as u64));
         let events = feed::originals(self.db, start, next).await?;
         let ids: Vec<_> = events.iter().map(|(_, id)| *id).collect();
@@ -129,7 +134,7 @@ impl Input<'_> {
     }
 
     /// Buffers the first rows of `range`, or passes a part of it that has none.
-    async fn fill(&mut self, range: Range, selection: &mut Option<Selection>) -> Result<(), StoreError> {
+    async fn fill(&mut self, range: Range, selection: &mut Option<LogSelection>) -> Result<(), StoreError> {
         let dialect = Dialect::of(self.db)?;
         // One query could otherwise search the whole log for a rare aggregate.
         let part = if selection.is_some() { range.prefix(self.db, 4 * PAGE_ROWS).await? } else { range };
@@ -159,8 +164,8 @@ impl Input<'_> {
 ///
 /// If an unexpected aggregate emits a handled type, the consumer begins to read it, and needs its other events too.
 /// An erasure is applied without them.
-fn widen(selection: &mut Option<Selection>, rows: &[LogRow]) -> bool {
-    let Some(Selection { sequence_names, .. }) = selection else { return false };
+fn widen(selection: &mut Option<LogSelection>, rows: &[LogRow]) -> bool {
+    let Some(LogSelection { sequence_names, .. }) = selection else { return false };
     let before = sequence_names.len();
     for event in rows.iter().filter_map(|row| row.event.as_ref().ok()).filter(|event| !stands_for_erasure(event)) {
         sequence_names.insert(event.context.ordering_key().name.to_owned());

@@ -141,12 +141,12 @@ pub(crate) struct Filter {
 
 /// The events that have one of these sequence names, or one of these types.
 #[derive(Debug)]
-pub(crate) struct Selection {
+pub(crate) struct LogSelection {
     pub(crate) sequence_names: BTreeSet<String>,
     pub(crate) event_types: BTreeSet<String>,
 }
 
-impl Selection {
+impl LogSelection {
     pub(crate) fn filter(&self, dialect: Dialect) -> Filter {
         self.bind(dialect, ["$4", "$5"])
     }
@@ -258,7 +258,7 @@ pub(crate) async fn read_selected(
     db: &DatabaseConnection,
     route: Route,
     ids: &[Uuid],
-    selection: Option<&Selection>,
+    selection: Option<&LogSelection>,
     max_bytes: usize,
 ) -> Result<Page<LogRow>, StoreError> {
     let rows = select_ids(db, route, ids, selection, max_bytes).await?;
@@ -290,7 +290,7 @@ async fn select_ids(
     db: &DatabaseConnection,
     route: Route,
     ids: &[Uuid],
-    selection: Option<&Selection>,
+    selection: Option<&LogSelection>,
     max_bytes: usize,
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
