@@ -249,7 +249,7 @@ fn only_version(name: &str, fleet: &Fleet) -> Result<u32, RebuildError> {
 }
 
 /// Returns the subject of the audit entry, or `None` if it has changed nothing.
-type Change<'a> = &'a (dyn Fn(&mut Entry, &Fleet) -> Result<Option<String>, RebuildError> + Sync);
+type EntryUpdate<'a> = &'a (dyn Fn(&mut Entry, &Fleet) -> Result<Option<String>, RebuildError> + Sync);
 
 /// Applies `change` under the lock of the projection's row. Returns its stored name, and whether it has changed.
 fn update<'a>(
@@ -257,7 +257,7 @@ fn update<'a>(
     name: &'a str,
     kind: &'a str,
     audit: Audit<'a>,
-    change: Change<'a>,
+    change: EntryUpdate<'a>,
 ) -> BoxFuture<'a, Result<(String, bool), RebuildError>> {
     Box::pin(async move {
         audit.validate_for(db)?;
