@@ -10,7 +10,7 @@ use percent_encoding::percent_decode_str;
 
 use super::{
     entry::{DeclaredReader, LockedReader, ReaderKind, Readers},
-    rules::{Change, acceptance},
+    rules::{ReaderChange, acceptance},
 };
 use crate::{
     event::{EventDescriptor, emitted_structs},
@@ -54,7 +54,7 @@ struct Release {
 impl Release {
     fn problems(&self, name: &str, new: Option<&DeclaredReader>) -> Vec<String> {
         let old = self.readers.get(name).filter(|old| !old.is_removed).map(|old| &old.shape);
-        Change { name, old, new, old_types: &self.old_types, new_types: &self.new_types }.problems()
+        ReaderChange { name, old, new, old_types: &self.old_types, new_types: &self.new_types }.problems()
     }
 
     fn accepted(&self, name: &str) -> u32 {

@@ -16,7 +16,7 @@ pub(super) fn acceptance(name: &str) -> String {
 }
 
 /// The change of one stored name between two releases.
-pub(super) struct Change<'a> {
+pub(super) struct ReaderChange<'a> {
     pub(super) name: &'a str,
     pub(super) old: Option<&'a ReaderShape>,
     pub(super) new: Option<&'a DeclaredReader>,
@@ -26,7 +26,7 @@ pub(super) struct Change<'a> {
     pub(super) new_types: &'a BTreeSet<&'static str>,
 }
 
-impl Change<'_> {
+impl ReaderChange<'_> {
     /// Returns the problems. The first line of each describes it, and the others are its fixes.
     pub(super) fn problems(&self) -> Vec<String> {
         let (old, new) = match (self.old, self.new) {
