@@ -23,7 +23,7 @@ use crate::{
     store::outbox::{
         append::NewEvent,
         erasure::{AggregateErasure, EraseFailure},
-        tenants::{self, Search},
+        tenants::{self, TenantSearch},
         timers::Owner,
     },
     telemetry::propagation,
@@ -212,7 +212,7 @@ fn earlier_tenants<'a>(
 ) -> BoxFuture<'a, Result<BTreeSet<String>, DbErr>> {
     Box::pin(async move {
         // A service that never had tenants must not pay for a scan in each erasure.
-        let search = if tenancy == Tenancy::Ignored { Search::Scan } else { Search::Remembered };
+        let search = if tenancy == Tenancy::Ignored { TenantSearch::Scan } else { TenantSearch::Remembered };
         let sequence_name = erasure.sequence_name;
         let owner = Owner::new(erasure.aggregate_type, sequence_name, erasure.aggregate_id.clone());
         // In the opposite order, both queries would miss a timer that fires between them.

@@ -13,7 +13,7 @@ use crate::{
     event::{DecodeError, EventContext, EventSet, Tenancy, headers::tenant_prefix, is_shared_sequence},
     store::outbox::{
         history::{SequencePage, read_merged, read_sequence},
-        tenants::{self, Search},
+        tenants::{self, TenantSearch},
     },
     telemetry::propagation,
 };
@@ -101,7 +101,7 @@ fn read_page<'a>(
         if page.next.is_some() || Tenancy::of(aggregate) != Tenancy::Ignored {
             return Ok(page);
         }
-        let found = tenants::with_events(&db, sequence_name, id, Search::Remembered).await?;
+        let found = tenants::with_events(&db, sequence_name, id, TenantSearch::Remembered).await?;
         let sequence_ids: Vec<String> = found.iter().map(|tenant| tenant_prefix(tenant) + id).collect();
         if sequence_ids.is_empty() {
             return Ok(page);

@@ -47,7 +47,7 @@ const TIMERS: Keys =
 
 /// How to find the tenants of an aggregate type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Search {
+pub(crate) enum TenantSearch {
     /// Reuses this process's first scan.
     Remembered,
     /// Also finds the tenants that an older release or `outbox_append` has added since.
@@ -59,7 +59,7 @@ pub(crate) async fn with_events(
     db: &impl ConnectionTrait,
     sequence_name: &str,
     id: &str,
-    search: Search,
+    search: TenantSearch,
 ) -> Result<BTreeSet<String>, DbErr> {
     let event = "SELECT 1 FROM outbox_events e WHERE e.sequence_name = $1 AND e.sequence_id = k.sequence_id";
     // Consumers may have copies of expired events, so a sequence counts unless the log shows another owner.
@@ -73,7 +73,7 @@ pub(super) async fn with_timers(
     db: &impl ConnectionTrait,
     owner: &str,
     id: &str,
-    search: Search,
+    search: TenantSearch,
 ) -> Result<BTreeSet<String>, DbErr> {
     TIMERS.find(db, owner, id, search, "k.aggregate_id = $2").await
 }
@@ -92,12 +92,12 @@ impl Keys {
         db: &impl ConnectionTrait,
         name: &str,
         id: &str,
-        search: Search,
+        search: TenantSearch,
         condition: &str,
     ) -> Result<BTreeSet<String>, DbErr> {
         let dialect = dialect_of(db)?;
         let Self { table, name: name_column, key, .. } = self;
-        let known = if search == Search::Remembered { Some(self.tenants(db, name, id).await?) } else { None };
+        let known = if search == TenantSearch::Remembered { Some(self.tenants(db, name, id).await?) } else { None };
         let mut params = Params(vec![name.into(), id.into()]);
         let selection = match known.filter(|known| known.len() <= MAX_TENANTS) {
             Some(known) if known.is_empty() => return Ok(BTreeSet::new()),

@@ -14,7 +14,7 @@ use super::{
     append::{INSERT_SEQUENCE, NewEvent, OWN_ID, dialect_of},
     producer::ensure_sequence_sql,
     repair::audit_entry,
-    tenants::{self, Search},
+    tenants::{self, TenantSearch},
 };
 use crate::{
     db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, execute_audited},
@@ -95,7 +95,11 @@ impl Owner {
     }
 
     /// Returns the tenants under which an aggregate without a tenant has timers.
-    pub(crate) async fn tenants(&self, tx: &impl ConnectionTrait, search: Search) -> Result<BTreeSet<String>, DbErr> {
+    pub(crate) async fn tenants(
+        &self,
+        tx: &impl ConnectionTrait,
+        search: TenantSearch,
+    ) -> Result<BTreeSet<String>, DbErr> {
         let mut found = BTreeSet::new();
         for name in &self.names {
             found.extend(tenants::with_timers(tx, name, &self.key, search).await?);
@@ -108,7 +112,7 @@ impl Owner {
         if self.id.is_none() {
             return Ok(Vec::new());
         }
-        let found = self.tenants(tx, Search::Remembered).await?;
+        let found = self.tenants(tx, TenantSearch::Remembered).await?;
         Ok(found.iter().map(|tenant| Self { key: tenant_prefix(tenant) + &self.key, ..self.clone() }).collect())
     }
 
