@@ -26,13 +26,13 @@ use crate::{
 const MAX_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A consumer, its database and the outboxes that it reads.
-pub(crate) struct Target {
+pub(crate) struct VerifyTarget {
     pub(crate) db: DatabaseConnection,
     pub(crate) consumer: String,
     pub(crate) logs: Vec<DatabaseConnection>,
 }
 
-impl Target {
+impl VerifyTarget {
     /// Returns whether a verification is due, in which case no other replica starts one within `interval`.
     async fn claim(&self, interval: Duration) -> Result<bool, StoreError> {
         let is_due = |entry: &Entry| {
@@ -73,7 +73,7 @@ impl Target {
 }
 
 /// Verifies each target once per `interval`, until `shutdown` is cancelled.
-pub(crate) async fn run(targets: Vec<Target>, interval: Duration, shutdown: CancellationToken) {
+pub(crate) async fn run(targets: Vec<VerifyTarget>, interval: Duration, shutdown: CancellationToken) {
     let repeat = async {
         loop {
             tokio::time::sleep(interval.min(MAX_POLL_INTERVAL)).await;

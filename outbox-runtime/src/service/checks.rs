@@ -6,7 +6,7 @@ use sea_orm::DatabaseConnection;
 
 use super::error::ServiceError;
 use crate::{
-    admin::periodic::Target,
+    admin::periodic::VerifyTarget,
     backoff::Backoff,
     db::{StoreError, is_outage},
     event::check_emitted_events,
@@ -67,14 +67,14 @@ pub(super) async fn check_timer_access(db: &DatabaseConnection) -> Result<(), Se
 
 /// Checks the interval, and gives each target a log.
 pub(super) async fn prepare_verification(
-    targets: &mut [Target],
+    targets: &mut [VerifyTarget],
     outbox: Option<&DatabaseConnection>,
     interval: Duration,
 ) -> Result<(), ServiceError> {
     if interval.is_zero() {
         return Err(ServiceError::InvalidConfig("the interval of `verify_every` must be greater than zero".into()));
     }
-    for Target { consumer, logs, .. } in targets {
+    for VerifyTarget { consumer, logs, .. } in targets {
         if let (true, Some(db)) = (logs.is_empty(), outbox) {
             match check_outbox(db).await {
                 Ok(_) => logs.push(db.clone()),

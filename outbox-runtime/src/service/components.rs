@@ -23,7 +23,7 @@ use super::{
     supervisor::{Stop, Supervisor, SupervisorTask, failure, spawn},
 };
 use crate::{
-    admin::periodic::Target,
+    admin::periodic::VerifyTarget,
     consumer::{ConsumerBuilder, ConsumerError},
     recurring::Declaration,
     relay::{RelayError, RelayStatus},
@@ -82,7 +82,7 @@ pub(super) struct Components {
     /// Cancelled once every source of the database transport has connected, which lets them publish events.
     pub(super) feed_connected: CancellationToken,
     pub(super) verify_interval: Option<Duration>,
-    pub(super) verify_targets: Vec<Target>,
+    pub(super) verify_targets: Vec<VerifyTarget>,
     /// The service's database, against which consumers without a log are verified.
     pub(super) outbox: Option<DatabaseConnection>,
 }
@@ -190,7 +190,7 @@ impl Components {
         let (db, name, mut logs) = consumer.verification_target();
         // The feed may be in another database than the service's.
         logs.extend(source.database());
-        self.verify_targets.push(Target { db, consumer: name, logs });
+        self.verify_targets.push(VerifyTarget { db, consumer: name, logs });
         let builder =
             consumer.inherit_retention(self.inbox_retention).publish_to_feed_after(self.feed_connected.clone());
         self.consumers.push(AddedConsumer { builder, feed: source.database(), source });

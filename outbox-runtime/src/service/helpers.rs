@@ -11,7 +11,7 @@ use super::{
     supervisor::{Stop, spawn},
 };
 use crate::{
-    admin::periodic::{self, Target},
+    admin::periodic::{self, VerifyTarget},
     db::{Dialect, WatchProbe},
     recurring::{Declaration, Runner, StartError},
     retention::{CleanupConfig, responses},
@@ -69,7 +69,7 @@ pub(super) async fn start_recurring(
 
 /// The task ends before the consumers stop, so that a shutdown does not make a result unknown.
 pub(super) async fn start_verification(
-    mut targets: Vec<Target>,
+    mut targets: Vec<VerifyTarget>,
     outbox: Option<DatabaseConnection>,
     interval: Duration,
     shutdown: CancellationToken,
