@@ -64,12 +64,12 @@ pub struct LocalTransport {
 struct Slot {
     name: Arc<str>,
     /// `None` while the consumer has no source.
-    sender: Option<mpsc::Sender<Message>>,
+    sender: Option<mpsc::Sender<LocalDelivery>>,
 }
 
 /// One consumer's copy of an event.
 #[derive(Debug)]
-struct Message {
+struct LocalDelivery {
     envelope: Envelope,
     ack: oneshot::Sender<()>,
 }
@@ -159,7 +159,7 @@ impl Publisher for LocalTransport {
         // Fail as soon as any consumer stops. The relay publishes again, and the others discard the duplicate.
         try_join_all(attached?.into_iter().map(|(name, sender)| async move {
             let (ack, acknowledged) = oneshot::channel();
-            sender.send(Message { envelope: event.clone(), ack }).await.map_err(|_| not_running(&name))?;
+            sender.send(LocalDelivery { envelope: event.clone(), ack }).await.map_err(|_| not_running(&name))?;
             // Do not keep the channel alive: if the consumer has stopped, a message left in it must be dropped for the
             // wait below to end.
             drop(sender);
@@ -180,13 +180,13 @@ impl Publisher for LocalTransport {
 #[derive(Debug)]
 pub struct LocalSource {
     index: usize,
-    receiver: mpsc::Receiver<Message>,
+    receiver: mpsc::Receiver<LocalDelivery>,
     slots: Weak<watch::Sender<Vec<Slot>>>,
 }
 
 impl Source for LocalSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        while let Some(Message { envelope, ack }) = self.receiver.recv().await {
+        while let Some(LocalDelivery { envelope, ack }) = self.receiver.recv().await {
             // Skip messages whose publish was cancelled. The relay publishes them again.
             if !ack.is_closed() {
                 // The publish can still be cancelled later, so a closed channel is not an error.
