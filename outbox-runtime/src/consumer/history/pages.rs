@@ -35,7 +35,7 @@ pub(crate) struct Page {
 }
 
 /// One log.
-struct Input<'a> {
+struct LogInput<'a> {
     id: &'a str,
     db: &'a DatabaseConnection,
     route: Route,
@@ -46,7 +46,7 @@ struct Input<'a> {
 }
 
 pub(crate) struct History<'a> {
-    inputs: Vec<Input<'a>>,
+    inputs: Vec<LogInput<'a>>,
     /// `None` if the consumer needs every event.
     selection: Option<LogSelection>,
 }
@@ -55,7 +55,7 @@ impl<'a> History<'a> {
     pub(crate) fn new(logs: &'a Logs, record: &Record, config: &Config) -> Self {
         let input = |(id, db): (&'a String, _)| {
             let unread = record.catch_up.unread(id)?.to_vec();
-            Some(Input { id, db, route: logs.route(), unread, rows: VecDeque::new(), read_at: Instant::now() })
+            Some(LogInput { id, db, route: logs.route(), unread, rows: VecDeque::new(), read_at: Instant::now() })
         };
         let inputs: Vec<_> = logs.by_id().iter().filter_map(input).collect();
         // In a merge, the buffered rows of one log would lack an aggregate that another log adds to the selection.
@@ -109,7 +109,7 @@ impl<'a> History<'a> {
     }
 }
 
-impl Input<'_> {
+impl LogInput<'_> {
     async fn read_feed(
         &mut self,
         start: i64,
