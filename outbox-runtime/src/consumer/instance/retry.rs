@@ -119,7 +119,7 @@ impl From<Abort> for Setback<'_> {
 }
 
 /// How a work item continues after a [`Setback`].
-pub(crate) enum Next {
+pub(crate) enum AfterSetback {
     Attempt,
     /// The next attempt records the failure. It has a connection permit, so it must not wait for anything else.
     RecordFailure,
@@ -219,9 +219,9 @@ impl<'a> Retry<'a> {
         setback: Setback<'a>,
         prior: &mut PriorAttempt,
         is_isolated: bool,
-    ) -> Result<Next, Abort> {
+    ) -> Result<AfterSetback, Abort> {
         let next = match setback {
-            Setback::Prepared => Next::Attempt,
+            Setback::Prepared => AfterSetback::Attempt,
             Setback::Error { error, is_transient, connection } => {
                 self.after_error(error, is_transient, prior, connection).await?
             }
@@ -230,21 +230,21 @@ impl<'a> Retry<'a> {
                     Some(delay) => self.instance.sleep(delay).await?,
                     None => *prior = PriorAttempt::Rejected(failed),
                 }
-                Next::Attempt
+                AfterSetback::Attempt
             }
-            Setback::Blocked(delay) => Next::Suspend { delay, rejection: None },
+            Setback::Blocked(delay) => AfterSetback::Suspend { delay, rejection: None },
             Setback::Rejected(error) => self.after_rejection(error),
         };
         Ok(match next {
-            Next::Suspend { rejection: None, .. } if is_isolated => {
-                Next::Suspend { delay: SUSPECT_DELAY, rejection: None }
+            AfterSetback::Suspend { rejection: None, .. } if is_isolated => {
+                AfterSetback::Suspend { delay: SUSPECT_DELAY, rejection: None }
             }
             next => next,
         })
     }
 
-    fn after_rejection(&mut self, error: StoreError) -> Next {
-        Next::Suspend { delay: self.rejection_delays.next(), rejection: Some(error) }
+    fn after_rejection(&mut self, error: StoreError) -> AfterSetback {
+        AfterSetback::Suspend { delay: self.rejection_delays.next(), rejection: Some(error) }
     }
 
     async fn after_error(
@@ -253,7 +253,7 @@ impl<'a> Retry<'a> {
         is_transient: bool,
         prior: &mut PriorAttempt,
         connection: Option<ConnectionPermit<'a>>,
-    ) -> Result<Next, Abort> {
+    ) -> Result<AfterSetback, Abort> {
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
         if is_transient
@@ -261,7 +261,7 @@ impl<'a> Retry<'a> {
             && let Some(delay) = self.next_conflict_delay()
         {
             drop(connection);
-            return self.instance.sleep(delay).await.map(|()| Next::Attempt);
+            return self.instance.sleep(delay).await.map(|()| AfterSetback::Attempt);
         }
         let error = match error {
             AttemptError::Store(error) => error,
@@ -271,7 +271,7 @@ impl<'a> Retry<'a> {
                 if self.handler_disconnects >= MAX_DISCONNECTS || failed.failure.is_timeout() {
                     self.connection = connection;
                     *prior = PriorAttempt::Failed(failed);
-                    return Ok(Next::RecordFailure);
+                    return Ok(AfterSetback::RecordFailure);
                 }
                 error
             }
@@ -279,7 +279,7 @@ impl<'a> Retry<'a> {
             AttemptError::Failed(failed) => {
                 self.connection = connection;
                 *prior = PriorAttempt::Failed(failed);
-                return Ok(Next::RecordFailure);
+                return Ok(AfterSetback::RecordFailure);
             }
             AttemptError::Contended(remaining) => {
                 self.outage = None;
@@ -287,11 +287,11 @@ impl<'a> Retry<'a> {
                 let limit = (self.contended_at.get_or_insert_with(Instant::now).elapsed() / 4)
                     .clamp(MIN_CALL_CHECK, MAX_CALL_CHECK);
                 let delay = remaining.clamp(MIN_OUTAGE_DELAY, limit);
-                return Ok(Next::Suspend { delay, rejection: None });
+                return Ok(AfterSetback::Suspend { delay, rejection: None });
             }
             AttemptError::Suspect(info, precaution) => {
                 self.outage = None;
-                return Ok(Next::Protect(info, precaution));
+                return Ok(AfterSetback::Protect(info, precaution));
             }
             AttemptError::Abort(abort) => return Err(abort),
         };
@@ -302,7 +302,7 @@ impl<'a> Retry<'a> {
             *prior = PriorAttempt::None;
         }
         Ok(match self.back_off(error, is_transient).await? {
-            Ok(()) => Next::Attempt,
+            Ok(()) => AfterSetback::Attempt,
             Err(error) => self.after_rejection(error),
         })
     }

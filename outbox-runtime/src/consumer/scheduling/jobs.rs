@@ -30,7 +30,7 @@ use crate::{
             watchdog::supervise,
         },
         instance::{
-            retry::{Next, Retry},
+            retry::{AfterSetback, Retry},
             shared::Instance,
         },
     },
@@ -227,12 +227,12 @@ async fn process_until_committed(
         let had_failed = prior.failed().is_some();
         match retry.decide(setback, &mut prior, admission.is_isolated()).await {
             // An outage has discarded the failure, so the crashes must be counted again before a handler runs.
-            Ok(Next::Attempt) if had_failed && prior.failed().is_none() && admission.is_isolated() => {
+            Ok(AfterSetback::Attempt) if had_failed && prior.failed().is_none() && admission.is_isolated() => {
                 admission.leave(None).await;
             }
-            Ok(Next::Attempt | Next::RecordFailure) => {}
-            Ok(Next::Protect(info, precaution)) => suspect = Some((info, precaution)),
-            Ok(Next::Suspend { delay, rejection }) => {
+            Ok(AfterSetback::Attempt | AfterSetback::RecordFailure) => {}
+            Ok(AfterSetback::Protect(info, precaution)) => suspect = Some((info, precaution)),
+            Ok(AfterSetback::Suspend { delay, rejection }) => {
                 admission.leave(None).await;
                 if let Some(error) = rejection {
                     instance.status.record_write_error(&item.key(), &error);

@@ -19,7 +19,7 @@ use crate::{
         delivery::{bulk, erasure::run_erasure_pass, index::AnyIndex, processor::Processor},
         history::{catch_up, logs::Logs},
         instance::{
-            retry::{Next, Retry},
+            retry::{AfterSetback, Retry},
             shared::Instance,
         },
         lifecycle::{
@@ -230,7 +230,7 @@ impl Stepper {
                 Ok(outcome) => break outcome,
                 Err(setback) => retry.decide(setback, &mut prior, false).await,
             };
-            if matches!(next, Ok(Next::Attempt)) {
+            if matches!(next, Ok(AfterSetback::Attempt)) {
                 continue;
             }
             let is_permanent = prior.failed().is_some_and(|failed| failed.failure.is_permanent());
@@ -238,10 +238,10 @@ impl Stepper {
             // After a fault, the effects closure runs again, as it does after a crash.
             prior = match (next, probe.end_attempt(&error)) {
                 (_, Some(Intervention::DiscardedFailure)) => break Outcome::Unchanged,
-                (Ok(Next::Suspend { rejection: Some(error), .. }), _) => return Err(error.into()),
-                (Ok(Next::RecordFailure), fault) if fault.is_none() || is_permanent => prior,
-                (Ok(Next::RecordFailure | Next::Suspend { .. }), Some(_)) => PriorAttempt::None,
-                (Ok(Next::Suspend { .. }), None) if contentions < MAX_CONTENTIONS => {
+                (Ok(AfterSetback::Suspend { rejection: Some(error), .. }), _) => return Err(error.into()),
+                (Ok(AfterSetback::RecordFailure), fault) if fault.is_none() || is_permanent => prior,
+                (Ok(AfterSetback::RecordFailure | AfterSetback::Suspend { .. }), Some(_)) => PriorAttempt::None,
+                (Ok(AfterSetback::Suspend { .. }), None) if contentions < MAX_CONTENTIONS => {
                     // The timeout of a cancelled call cannot pass while the clock stands still.
                     contentions += 1;
                     stepping::expire_calls(db, name).await?;
