@@ -94,7 +94,7 @@ impl Role {
 }
 
 /// The step after a turn.
-enum Next {
+enum AfterTurn {
     Turn,
     /// See [`Role::Wait`].
     Wait(Duration),
@@ -307,9 +307,9 @@ impl<'a> Lifecycle<'a> {
                 Err(error) => Err(error),
             };
             let delay = match result {
-                Ok(Next::End) => return Ok(()),
-                Ok(Next::Turn) => Duration::ZERO,
-                Ok(Next::Wait(limit)) => {
+                Ok(AfterTurn::End) => return Ok(()),
+                Ok(AfterTurn::Turn) => Duration::ZERO,
+                Ok(AfterTurn::Wait(limit)) => {
                     let waited = self.instance.shutdown.run_until_cancelled(polls.wait(kept.loaded.take(), limit));
                     kept.confirmed = waited.await.flatten().map(|confirmed| confirmed.entry);
                     Duration::ZERO
@@ -595,21 +595,21 @@ impl<'a> Lifecycle<'a> {
         })
     }
 
-    fn take_turn<'f>(&'f self, reader: &'f mut Reader<'_>, role: Role) -> BoxFuture<'f, Result<Next, TurnError>> {
+    fn take_turn<'f>(&'f self, reader: &'f mut Reader<'_>, role: Role) -> BoxFuture<'f, Result<AfterTurn, TurnError>> {
         Box::pin(async move {
             let record = match role {
-                Role::Wait(limit) => return Ok(Next::Wait(limit)),
+                Role::Wait(limit) => return Ok(AfterTurn::Wait(limit)),
                 Role::Retry(record, halt) => {
                     self.instance.begin_turn(&record, true);
                     retry_parked(self.processor, halt.ordering_key).await?;
-                    return Ok(Next::Turn);
+                    return Ok(AfterTurn::Turn);
                 }
-                Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| Next::Turn),
+                Role::CatchUp(record, logs) => return self.catch_up(&logs, &record).await.map(|()| AfterTurn::Turn),
                 Role::Live(record) => record,
             };
             if reader.follow_server(record.server()) {
                 let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-                return Ok(Next::Turn);
+                return Ok(AfterTurn::Turn);
             }
             self.instance.begin_turn(&record, reader.log().is_some());
             let stop = self.instance.shutdown.child_token();
@@ -628,11 +628,11 @@ impl<'a> Lifecycle<'a> {
             };
             join(working, self.send_documents(&record, has_ended.clone())).await.0?;
             if !stop.is_cancelled() || self.instance.shutdown.is_cancelled() {
-                return Ok(Next::End);
+                return Ok(AfterTurn::End);
             }
             // The dropped deliveries must come again before those that the source has buffered.
             let _ = timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await;
-            Ok(Next::Turn)
+            Ok(AfterTurn::Turn)
         })
     }
 
