@@ -19,7 +19,7 @@ use crate::{db::StoreError, store::migrations::read_inbox_id};
 static READERS: Mutex<Vec<Registered>> = Mutex::new(Vec::new());
 
 /// A test service.
-pub(crate) trait Driver: Send + Sync {
+pub(crate) trait ReaderRunner: Send + Sync {
     /// Runs the reader with this index until it has processed `event`, or else everything. Runs nothing if another call
     /// keeps the service busy for `limit`.
     fn run_reader(&self, index: usize, event: Option<Uuid>, limit: Duration) -> BoxFuture<'_, Result<(), String>>;
@@ -30,7 +30,7 @@ struct Registered {
     runtime: Id,
     inbox_id: String,
     name: String,
-    driver: Weak<dyn Driver>,
+    driver: Weak<dyn ReaderRunner>,
     index: usize,
 }
 
@@ -41,7 +41,7 @@ fn readers() -> MutexGuard<'static, Vec<Registered>> {
 }
 
 /// Makes a reader available to the waits on this runtime, until `driver` is dropped.
-pub(crate) fn register(driver: &Arc<dyn Driver>, index: usize, stepper: &Stepper) {
+pub(crate) fn register(driver: &Arc<dyn ReaderRunner>, index: usize, stepper: &Stepper) {
     let instance = stepper.instance();
     let names = instance.config.alias.as_deref().into_iter().chain([&*instance.name]);
     readers().extend(names.map(|name| Registered {

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     clock,
-    consumer::stepping::waits::{self, Driver},
+    consumer::stepping::waits::{self, ReaderRunner},
     event::{COMPATIBLE_VERSION_HEADER, CloudEvents, Envelope, Payload},
     service::{Blueprint, ServiceBuilder, ServiceError},
 };
@@ -332,7 +332,7 @@ impl TestServiceBuilder {
             let engine = Engine::start(services, self.start, exploration::current_seed()).await?;
             let engine = Arc::new(tokio::sync::Mutex::new(engine));
             exploration::register(&engine);
-            let driver: Arc<dyn Driver> = engine.clone();
+            let driver: Arc<dyn ReaderRunner> = engine.clone();
             for (index, worker) in engine.lock().await.workers().iter().enumerate() {
                 waits::register(&driver, index, worker.stepper());
             }
@@ -346,7 +346,7 @@ impl TestServiceBuilder {
     }
 }
 
-impl Driver for tokio::sync::Mutex<Engine> {
+impl ReaderRunner for tokio::sync::Mutex<Engine> {
     fn run_reader(&self, index: usize, event: Option<Uuid>, limit: Duration) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             let Ok(mut engine) = tokio::time::timeout(limit, self.lock()).await else { return Ok(()) };
