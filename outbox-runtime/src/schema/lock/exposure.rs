@@ -20,7 +20,7 @@ use crate::{event::EventDescriptor, schema::pairing::list};
 pub(super) const FILE_NAME: &str = "unredacted.txt";
 
 /// The fields of all versions of an event type.
-struct Fields {
+struct VersionFields {
     latest: &'static EventDescriptor,
     /// Whether the type belongs to this lock, and not to that of another crate.
     is_own: bool,
@@ -30,7 +30,7 @@ struct Fields {
     visible: BTreeMap<Vec<String>, u16>,
 }
 
-impl Fields {
+impl VersionFields {
     fn by_type(events: &[&'static EventDescriptor], is_own: bool) -> Vec<Self> {
         let mut events = events.to_vec();
         events.sort_by_key(|event| (event.event_type, event.latest_version, event.rust_path));
@@ -105,8 +105,8 @@ pub(super) fn check_exposure(
     accepted: &[String],
     may_write: bool,
 ) -> Vec<String> {
-    let mut all = Fields::by_type(own, true);
-    all.extend(Fields::by_type(foreign, false));
+    let mut all = VersionFields::by_type(own, true);
+    all.extend(VersionFields::by_type(foreign, false));
     let mut problems = Vec::new();
     for fields in &all {
         let EventDescriptor { event_type, rust_path, .. } = *fields.latest;
