@@ -340,7 +340,7 @@ pub(crate) async fn try_with_retry<T: Send, F>(
 where
     F: Future<Output = Result<T, StoreError>> + Send,
 {
-    let output = Output(Mutex::new(None));
+    let output = AttemptValue(Mutex::new(None));
     match retry_outages(instance, &|| output.store(operation())).await? {
         Ok(()) => output.take().map(Ok),
         Err(rejection) => Ok(Err(rejection)),
@@ -354,18 +354,18 @@ pub(crate) async fn with_retry<T: Send, F>(instance: &Instance, operation: impl 
 where
     F: Future<Output = Result<T, StoreError>> + Send,
 {
-    let output = Output(Mutex::new(None));
+    let output = AttemptValue(Mutex::new(None));
     retry_timeouts(instance, &|| output.store(operation())).await?;
     output.take()
 }
 
-/// Starts one attempt, which stores its value in an [`Output`]. The retry loops are therefore compiled only once.
+/// Starts one attempt, which stores its value in an [`AttemptValue`]. The retry loops are therefore compiled only once.
 type Operation<'a> = &'a (dyn Fn() -> BoxFuture<'a, Result<(), StoreError>> + Sync);
 
 /// The value of the attempt that has succeeded.
-struct Output<T>(Mutex<Option<T>>);
+struct AttemptValue<T>(Mutex<Option<T>>);
 
-impl<T: Send> Output<T> {
+impl<T: Send> AttemptValue<T> {
     fn store<'a>(
         &'a self,
         attempt: impl Future<Output = Result<T, StoreError>> + Send + 'a,
