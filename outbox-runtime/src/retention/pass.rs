@@ -11,7 +11,7 @@ use crate::{
     db::{PoolQuota, StoreError},
     fault::{FaultPoint, reach},
     store::{
-        cleanup::{inbox, lease::CleanupLease, log, projections, scan::Cursor},
+        cleanup::{inbox, lease::CleanupLease, log, projections, scan::AgeCursor},
         migrations::{Schema, check_revision},
         outbox::debezium,
     },
@@ -34,7 +34,7 @@ pub(super) async fn run(
     mut on_progress: impl FnMut(CleanupReport) + Send,
 ) -> Result<bool, CleanupError> {
     let mut report = CleanupReport::default();
-    let mut cursor = Cursor::default();
+    let mut cursor = AgeCursor::default();
     let mut renewed_at = Instant::now();
     let is_log = lease.task.is_log();
     let mut horizon = None;

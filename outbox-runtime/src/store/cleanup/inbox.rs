@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     lease::{CleanupLease, CleanupTask},
-    scan::{Cursor, ExpiredBatch},
+    scan::{AgeCursor, ExpiredBatch},
 };
 use crate::{
     db::{Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
@@ -55,7 +55,7 @@ pub(crate) async fn has_expired(task: &CleanupTask, retention_ms: i64) -> Result
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
-    cursor: &Cursor,
+    cursor: &AgeCursor,
     limit: u32,
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
@@ -91,7 +91,7 @@ pub(crate) async fn scan(
         if let Some(event_type) = row.get::<Option<String>>("unhandled_type")?
             && row.get::<bool>("deletable")?
         {
-            unhandled.push((row.get::<Uuid>("event_id")?, event_type, Cursor::decode(dialect, row)?));
+            unhandled.push((row.get::<Uuid>("event_id")?, event_type, AgeCursor::decode(dialect, row)?));
         }
     }
     if !unhandled.is_empty() {
@@ -99,7 +99,7 @@ pub(crate) async fn scan(
         batch.deletable.retain(|id| !kept.contains(id));
     }
     if let Some(last) = rows.last().filter(|_| !batch.deletable.is_empty()) {
-        let processed_at = Cursor::decode(dialect, last)?.timestamp;
+        let processed_at = AgeCursor::decode(dialect, last)?.timestamp;
         record_expiry(lease, retention_ms, processed_at).await?;
     }
     Ok(batch)
@@ -110,7 +110,7 @@ pub(crate) async fn scan(
 /// A release adds its handlers under the same lock, so a verification finds either the row or the count.
 async fn expire_unhandled(
     lease: &CleanupLease<'_>,
-    unhandled: &[(Uuid, String, Cursor)],
+    unhandled: &[(Uuid, String, AgeCursor)],
 ) -> Result<HashSet<Uuid>, StoreError> {
     let registry = Registry::of(lease.db(), lease.task.name())?;
     let mut record = registry.load(lease.db()).await?.record;

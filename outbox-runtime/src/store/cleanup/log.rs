@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{
     lease::{CleanupLease, CleanupTask},
     retentions::longest_retention,
-    scan::{Cursor, ExpiredBatch},
+    scan::{AgeCursor, ExpiredBatch},
 };
 use crate::{
     db::{
@@ -77,7 +77,7 @@ pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
     horizon: Option<i64>,
-    cursor: &Cursor,
+    cursor: &AgeCursor,
     limit: u32,
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();

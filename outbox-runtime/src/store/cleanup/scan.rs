@@ -12,14 +12,14 @@ use crate::db::{Dialect, Row as _};
 
 /// A position in a table's age index. The default precedes every row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Cursor {
+pub(crate) struct AgeCursor {
     pub(crate) timestamp: DateTime<Utc>,
     pub(crate) event_id: Uuid,
     /// Breaks ties instead of `event_id` on SQLite, whose indexes end with the row ID.
     pub(crate) rowid: i64,
 }
 
-impl Cursor {
+impl AgeCursor {
     /// Decodes the columns `stored_at` and `tiebreaker`.
     pub(crate) fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, DbErr> {
         let timestamp = row.get("stored_at")?;
@@ -44,7 +44,7 @@ pub(crate) struct ExpiredBatch {
     pub(crate) scanned: u64,
     pub(crate) deletable: Vec<Uuid>,
     /// Start of the next page, or `None` if this is the last one.
-    pub(crate) next: Option<Cursor>,
+    pub(crate) next: Option<AgeCursor>,
 }
 
 impl ExpiredBatch {
@@ -58,7 +58,7 @@ impl ExpiredBatch {
         }
         let scanned = rows.len() as u64;
         let last = rows.last().filter(|_| scanned >= u64::from(limit));
-        let next = last.map(|row| Cursor::decode(dialect, row)).transpose()?;
+        let next = last.map(|row| AgeCursor::decode(dialect, row)).transpose()?;
         Ok(Self { scanned, deletable, next })
     }
 }

@@ -26,7 +26,7 @@ use crate::{
         with_timeout, without_deadlines,
     },
     event::{Envelope, OMITTED_HEADER, OrderingKey},
-    store::cleanup::scan::Cursor,
+    store::cleanup::scan::AgeCursor,
 };
 
 /// Limits the queries that scan past all pending events.
@@ -43,7 +43,7 @@ const IS_PUBLISHED: &str = "(SELECT p.in_feed FROM outbox_pending p WHERE p.even
 /// The events that follow `after` and were recorded no later than `until`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Range {
-    pub(crate) after: Cursor,
+    pub(crate) after: AgeCursor,
     pub(crate) until: DateTime<Utc>,
 }
 
@@ -56,7 +56,7 @@ impl Range {
 
     /// Returns the range that includes both times.
     pub(crate) fn between(from: DateTime<Utc>, until: DateTime<Utc>) -> Self {
-        Self { after: Cursor { timestamp: from, ..Cursor::default() }, until }
+        Self { after: AgeCursor { timestamp: from, ..AgeCursor::default() }, until }
     }
 
     /// Returns the condition on the event `e`, and the values of `$1` to `$3`.
@@ -162,7 +162,7 @@ impl LogSelection {
 /// An event in the log, with any repair that applies to its reader.
 #[derive(Debug)]
 pub(crate) struct LogRow {
-    pub(crate) cursor: Cursor,
+    pub(crate) cursor: AgeCursor,
     pub(crate) event_id: Uuid,
     /// An error if the row cannot be decoded.
     pub(crate) event: Result<Envelope, DbErr>,
@@ -190,7 +190,7 @@ impl LogRow {
     }
 
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
-        let cursor = Cursor::decode(dialect, row)?;
+        let cursor = AgeCursor::decode(dialect, row)?;
         let event_id = row.get("event_id")?;
         let omitted_bytes = payloads::omitted_bytes(row, 14)?;
         Ok(Self { cursor, event_id, event: envelope(row, event_id), omitted_bytes })
