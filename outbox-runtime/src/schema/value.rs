@@ -219,7 +219,7 @@ pub(super) struct Difference {
 /// A type or variant counts as renamed if, at that position, it always has the same new name, no new value has its old
 /// name and no old value has its new name. This requires values of all variants.
 pub(super) fn find_difference(pairs: &[(Node, Node)]) -> Option<Difference> {
-    let mut comparison = Comparison::default();
+    let mut comparison = NameComparison::default();
     for (index, (old, new)) in pairs.iter().enumerate() {
         comparison.index = index;
         if let Err(path) = comparison.compare(old, new, "", 0) {
@@ -238,13 +238,13 @@ pub(super) fn find_difference(pairs: &[(Node, Node)]) -> Option<Difference> {
 type Names<'n> = (&'n str, &'n str, usize);
 
 #[derive(Default)]
-struct Comparison<'n> {
+struct NameComparison<'n> {
     index: usize,
     /// The names at each path and depth.
     names: BTreeMap<(String, usize), Vec<Names<'n>>>,
 }
 
-impl<'n> Comparison<'n> {
+impl<'n> NameComparison<'n> {
     /// The error is the path of the first difference.
     fn compare(&mut self, old: &'n Node, new: &'n Node, path: &str, depth: usize) -> Result<(), String> {
         let require = |is_same: bool| if is_same { Ok(()) } else { Err(path.to_owned()) };
