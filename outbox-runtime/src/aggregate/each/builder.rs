@@ -35,7 +35,7 @@ const MAX_PAGE_SIZE: u32 = 1_000;
 /// If every row fails in a page of at least this size, the cause is probably not their data.
 const MIN_FAILED_PAGE: usize = 10;
 
-type Method<'a, A> = Box<dyn Fn(&mut A) -> Result<(), BoxError> + Send + Sync + 'a>;
+type EachMethod<'a, A> = Box<dyn Fn(&mut A) -> Result<(), BoxError> + Send + Sync + 'a>;
 type ProgressCallback<'a, K> = Box<dyn Fn(&Progress<K>) + Send + Sync + 'a>;
 type Hook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, anyhow::Result<()>> + Send + Sync>;
 
@@ -82,7 +82,7 @@ type Hook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, anyhow::Resu
 pub struct ModifyEach<'a, A: Aggregate> {
     db: &'a DatabaseConnection,
     keyset: Keyset<A::Entity>,
-    method: Method<'a, A>,
+    method: EachMethod<'a, A>,
     page_size: u32,
     pause: Option<Duration>,
     /// The key after which the next page starts. Unlike `KeyOf<A>`, this type is always `Clone` and `Sync`.
