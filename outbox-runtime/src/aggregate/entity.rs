@@ -20,7 +20,7 @@ use crate::db::{ConnectionRef, TableId};
 
 type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
-type KeyOf<R> = <<<R as ActiveModelTrait>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
+type RowKey<R> = <<<R as ActiveModelTrait>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 type DbFuture<'a, T> = BoxFuture<'a, Result<T, DbErr>>;
 
 /// Returns the entity of the active model `R`.
@@ -71,7 +71,7 @@ where
     }
 
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement {
-        R::Entity::find_by_id(KeyOf::<R>::from_value_tuple(key)).into_query()
+        R::Entity::find_by_id(RowKey::<R>::from_value_tuple(key)).into_query()
     }
 
     fn equals(&self, column: usize, value: Value) -> Option<Expr> {
