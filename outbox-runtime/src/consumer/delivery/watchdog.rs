@@ -33,7 +33,7 @@ tokio::task_local! {
 
 /// A running call of `Future::poll`.
 #[derive(Debug)]
-struct Call {
+struct RunningPoll {
     thread: ThreadId,
     /// `None` for a batch handler.
     event_id: Option<Uuid>,
@@ -48,7 +48,7 @@ type Report = oneshot::Sender<()>;
 
 #[derive(Debug)]
 pub(crate) struct Watchdog {
-    calls: Mutex<Vec<Call>>,
+    calls: Mutex<Vec<RunningPoll>>,
     /// The events whose attempts were abandoned, until they are quarantined.
     abandoned: Mutex<HashSet<Uuid>>,
     status: StatusReporter,
@@ -79,7 +79,7 @@ impl Watchdog {
         poll_fn(move |context| {
             let thread = thread::current().id();
             let blocked = BLOCKED.try_with(Clone::clone).unwrap_or_default();
-            lock(&self.calls).push(Call { thread, event_id, blocked, duration: Duration::ZERO, report: None });
+            lock(&self.calls).push(RunningPoll { thread, event_id, blocked, duration: Duration::ZERO, report: None });
             let _guard = CallGuard(self, thread);
             future.as_mut().poll(context)
         })
