@@ -80,7 +80,7 @@ impl Watchdog {
             let thread = thread::current().id();
             let blocked = BLOCKED.try_with(Clone::clone).unwrap_or_default();
             lock(&self.calls).push(RunningPoll { thread, event_id, blocked, duration: Duration::ZERO, report: None });
-            let _guard = CallGuard(self, thread);
+            let _guard = PollGuard(self, thread);
             future.as_mut().poll(context)
         })
     }
@@ -156,9 +156,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-struct CallGuard<'a>(&'a Watchdog, ThreadId);
+struct PollGuard<'a>(&'a Watchdog, ThreadId);
 
-impl Drop for CallGuard<'_> {
+impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
         lock(&self.0.calls).retain(|call| call.thread != self.1);
     }
