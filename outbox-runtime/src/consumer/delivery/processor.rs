@@ -30,7 +30,7 @@ use super::{
     handler::ResetFn,
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     sender::Sender,
-    supersession::{self, Decision},
+    supersession::{self, SupersessionDecision},
     timeout::{holding_connection, timed_out, with_pool_hint},
     watchdog::Watchdog,
 };
@@ -408,9 +408,9 @@ impl Processor {
         // An attempt whose effects have run is completed.
         if self.instance.is_supersedable(event) && prior.completed_effects(event).is_none() {
             match supersession::decide(&self.instance, tx, event).await? {
-                Decision::Attempt => {}
-                Decision::ReadLog => return Ok(Ending::Prepare(Preparation::FindNewer(Arc::clone(event)))),
-                Decision::Superseded => {
+                SupersessionDecision::Attempt => {}
+                SupersessionDecision::ReadLog => return Ok(Ending::Prepare(Preparation::FindNewer(Arc::clone(event)))),
+                SupersessionDecision::Superseded => {
                     let info = AttemptInfo::new(event, attempt);
                     let continuity = ready.continuity(&self.instance);
                     return Ok(Ending::Commit(Outcome::Superseded { info, more_due, continuity }));

@@ -27,7 +27,7 @@ use crate::{
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub(super) enum Decision {
+pub(super) enum SupersessionDecision {
     Attempt,
     Superseded,
     /// Call [`read_log`], and decide again.
@@ -39,7 +39,11 @@ fn schedule_of(event: &Envelope) -> (String, String) {
 }
 
 /// Decides about an occurrence that `tx` has recorded as processed, and marks it if it is superseded.
-pub(super) async fn decide(instance: &Instance, tx: &Tx, event: &Envelope) -> Result<Decision, AttemptError> {
+pub(super) async fn decide(
+    instance: &Instance,
+    tx: &Tx,
+    event: &Envelope,
+) -> Result<SupersessionDecision, AttemptError> {
     let store = &instance.store;
     let context = &event.context;
     if store.occurrences.newer_parked(tx, context).await?.is_none() {
@@ -51,16 +55,16 @@ pub(super) async fn decide(instance: &Instance, tx: &Tx, event: &Envelope) -> Re
             // than a period behind would otherwise find a newer one every time, and never run the job.
             Some(newest) if *newest == context.aggregate_sequence => {
                 known.remove(&schedule);
-                return Ok(Decision::Attempt);
+                return Ok(SupersessionDecision::Attempt);
             }
-            _ => return Ok(Decision::ReadLog),
+            _ => return Ok(SupersessionDecision::ReadLog),
         }
     }
     if let Some(remaining) = store.effects(context.event_id).busy_for(tx).await? {
         return Err(AttemptError::Contended(remaining));
     }
     store.occurrences.mark_superseded(tx, context.event_id).await?;
-    Ok(Decision::Superseded)
+    Ok(SupersessionDecision::Superseded)
 }
 
 /// Finds the newest occurrence of the event's schedule. The caller must have no transaction, because the log may share
