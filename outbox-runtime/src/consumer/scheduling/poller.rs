@@ -37,12 +37,12 @@ const POLL_LIMIT: u32 = 64;
 pub(crate) struct Poller<'a> {
     instance: &'a Instance,
     stop: CancellationToken,
-    previous: Mutex<(Findings<'a>, WatchProbe)>,
+    previous: Mutex<(PollFindings<'a>, WatchProbe)>,
 }
 
 /// The findings of a poll, which hold until the next one.
 #[derive(Default)]
-struct Findings<'a> {
+struct PollFindings<'a> {
     has_backlog: bool,
     /// Whether every event that had failed before this instance started has had another attempt.
     has_retried_earlier_failures: bool,
@@ -52,7 +52,7 @@ struct Findings<'a> {
     starvation: Option<OutageGuard<'a>>,
 }
 
-impl Findings<'_> {
+impl PollFindings<'_> {
     /// Returns the delay before the next poll if `probe` makes this one unnecessary.
     fn skip(&self, probe: &WatchProbe, is_paused: bool) -> Option<Duration> {
         let is_settled = (self.has_retried_earlier_failures || is_paused) && !self.has_backlog;
@@ -66,7 +66,7 @@ impl Findings<'_> {
 impl<'a> Poller<'a> {
     pub(crate) fn new(instance: &'a Instance) -> Self {
         let probe = WatchProbe::new(&instance.db, IDLE_INTERVAL);
-        Self { instance, stop: CancellationToken::new(), previous: Mutex::new((Findings::default(), probe)) }
+        Self { instance, stop: CancellationToken::new(), previous: Mutex::new((PollFindings::default(), probe)) }
     }
 
     /// Ends a poll that waits for a connection or for an unresponsive database.
@@ -96,7 +96,7 @@ impl<'a> Poller<'a> {
         Polled { due, is_paused: status.is_paused(), next_in }
     }
 
-    async fn try_poll(&self, findings: &mut Findings<'a>, limit: u32) -> Option<(Vec<AggregateKey>, Duration)> {
+    async fn try_poll(&self, findings: &mut PollFindings<'a>, limit: u32) -> Option<(Vec<AggregateKey>, Duration)> {
         let Instance { name, quota, status, .. } = self.instance;
         let connection = self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await?;
         findings.starvation = (connection.is_err() && quota.is_crowded_out()).then(|| status.stall_guard());
