@@ -46,7 +46,7 @@ impl Wait {
 /// The last wait at a type. The default belongs to a type that is not new, and never waits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-struct Deadline {
+struct TypeWait {
     /// The events up to this time belong to earlier waits.
     after: DateTime<Utc>,
     until: DateTime<Utc>,
@@ -60,7 +60,7 @@ pub(crate) struct UnlinkedTypes {
     since: Option<DateTime<Utc>>,
     /// The types that a release has linked without a handler, or no longer handles.
     ignored: BTreeSet<String>,
-    deadlines: BTreeMap<String, Deadline>,
+    deadlines: BTreeMap<String, TypeWait>,
     /// The sequence names that the reader has only begun to read in order to wait. A rebuild filters them out again.
     pub(super) aggregates: BTreeSet<String>,
 }
@@ -127,13 +127,13 @@ impl UnlinkedTypes {
             Some(last) => (last.until + RENEWAL_DELAY, last.renewals_left.saturating_sub(1)),
             None => (BEGINNING, MAX_RENEWALS),
         };
-        let deadline = start.map(|start| Deadline { after, until: start + MAX_WAIT, renewals_left });
+        let deadline = start.map(|start| TypeWait { after, until: start + MAX_WAIT, renewals_left });
         self.deadlines.insert(event.event_type.clone(), deadline.unwrap_or_default());
     }
 
     #[cfg(feature = "testing")]
     pub(super) fn times_mut(&mut self) -> impl Iterator<Item = &mut DateTime<Utc>> {
-        self.deadlines.values_mut().flat_map(|Deadline { after, until, .. }| [after, until]).chain(&mut self.since)
+        self.deadlines.values_mut().flat_map(|TypeWait { after, until, .. }| [after, until]).chain(&mut self.since)
     }
 }
 
