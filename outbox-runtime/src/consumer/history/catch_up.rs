@@ -27,7 +27,7 @@ use crate::{
         inbox::{
             record::{CatchUp, Record},
             registry::Entry,
-            repeats::Repair,
+            repeats::LatestRepair,
         },
         outbox::history::{self, LogRow},
     },
@@ -139,7 +139,7 @@ async fn read(
 }
 
 /// Skips or replaces an event, as an operator did before the projection was reset.
-async fn repeat(instance: &Instance, logs: &Logs, repair: Repair, row: &mut LogRow) -> Result<(), StoreError> {
+async fn repeat(instance: &Instance, logs: &Logs, repair: LatestRepair, row: &mut LogRow) -> Result<(), StoreError> {
     let mut markers = Vec::new();
     if let Ok(event) = &row.event {
         for log in logs.by_id().values() {

@@ -21,7 +21,7 @@ use crate::{
 
 /// The latest skip or replacement of an event.
 #[derive(Clone, Copy, Debug, FromRow)]
-pub(crate) struct Repair {
+pub(crate) struct LatestRepair {
     #[row("repair_id")]
     id: Uuid,
     event_id: Uuid,
@@ -44,12 +44,12 @@ impl Repeats {
         &self,
         db: &DatabaseConnection,
         since: DateTime<Utc>,
-    ) -> Result<BTreeMap<Uuid, Repair>, StoreError> {
+    ) -> Result<BTreeMap<Uuid, LatestRepair>, StoreError> {
         let sql = "SELECT repair_id, event_id, kind = 'skip' AS is_skip FROM outbox_consumer_repairs
                    WHERE consumer_name = $1 AND kind IN ('skip', 'replace') AND replacement IS NOT NULL
                      AND repaired_at > $2 ORDER BY repaired_at, repair_id";
         let statement = self.scope.statement(sql, [self.scope.dialect().timestamp(since)]);
-        let repairs: Vec<Repair> = autocommit::fetch_all(db, &statement).await?;
+        let repairs: Vec<LatestRepair> = autocommit::fetch_all(db, &statement).await?;
         Ok(repairs.into_iter().map(|repair| (repair.event_id, repair)).collect())
     }
 
@@ -65,7 +65,7 @@ impl Repeats {
     pub(crate) async fn load(
         &self,
         db: &DatabaseConnection,
-        repair: Repair,
+        repair: LatestRepair,
         markers: &[Envelope],
     ) -> Result<Option<Envelope>, StoreError> {
         let dialect = self.scope.dialect();
