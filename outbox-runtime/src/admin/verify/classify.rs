@@ -36,7 +36,7 @@ pub(super) struct Evidence<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Finding {
+pub(super) enum Classification {
     /// The event may still arrive.
     Undecided,
     /// The consumer needs the event, which can no longer arrive.
@@ -107,17 +107,17 @@ impl<'a> Reader<'a> {
     }
 
     /// Returns `None` if the event was applied or is not needed.
-    pub(super) fn classify(&self, evidence: &Evidence<'_>) -> Option<Finding> {
+    pub(super) fn classify(&self, evidence: &Evidence<'_>) -> Option<Classification> {
         let Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff, .. } = *evidence;
         let is_ordered = !self.record.policy().is_unordered;
         let is_passed = sequence <= position;
-        let after_barrier = |finding| Some(if is_drained { finding } else { Finding::Undecided });
+        let after_barrier = |finding| Some(if is_drained { finding } else { Classification::Undecided });
         // The inbox row has expired, or an operator has accepted the gap.
         if is_ordered && is_passed && (sequence >= first || !self.may_join()) {
             return None;
         }
         if self.is_gap(evidence) {
-            return after_barrier(Finding::Lost);
+            return after_barrier(Classification::Lost);
         }
         let start = self.record.start().max(self.record.partial_history_start()).unwrap_or(BEGINNING);
         let excused_until = start.max(self.settled.unwrap_or(BEGINNING));
@@ -127,11 +127,11 @@ impl<'a> Reader<'a> {
             let is_history = precedes_join && !self.record.verification.has_lost_messages();
             let is_excused = log_cutoff.map_or(self.settled.is_some(), |cutoff| is_history || cutoff <= excused_until);
             return if is_excused && !evidence.has_expired_loss {
-                (precedes_join && log_cutoff > Some(start)).then_some(Finding::Unchecked)
+                (precedes_join && log_cutoff > Some(start)).then_some(Classification::Unchecked)
             } else if is_passed {
-                Some(Finding::Expired)
+                Some(Classification::Expired)
             } else {
-                after_barrier(Finding::Expired)
+                after_barrier(Classification::Expired)
             };
         };
         let is_early = self.record.start().is_some_and(|start| event.occurred_at < start)
@@ -142,11 +142,11 @@ impl<'a> Reader<'a> {
         if is_early || !(fills_gap || self.record.coverage.handles(&event.event_type)) {
             None
         } else if may_have_expired && (is_passed || is_filtered) {
-            (event.recorded_at > excused_until).then_some(Finding::Expired)
+            (event.recorded_at > excused_until).then_some(Classification::Expired)
         } else if is_ordered && is_passed {
-            Some(Finding::Unhandled)
+            Some(Classification::Unhandled)
         } else {
-            after_barrier(if is_filtered { Finding::Unhandled } else { Finding::Lost })
+            after_barrier(if is_filtered { Classification::Unhandled } else { Classification::Lost })
         }
     }
 }
@@ -186,8 +186,8 @@ mod tests {
         let paid = logged("paid");
         let direct = reader(&record);
         let evidence = absent(&paid);
-        assert_eq!(direct.classify(&evidence), Some(Finding::Lost));
-        assert_eq!(direct.classify(&Evidence { is_drained: false, ..evidence }), Some(Finding::Undecided));
+        assert_eq!(direct.classify(&evidence), Some(Classification::Lost));
+        assert_eq!(direct.classify(&Evidence { is_drained: false, ..evidence }), Some(Classification::Undecided));
     }
 
     #[test]
@@ -195,9 +195,12 @@ mod tests {
         let record = billing();
         let paid = logged("paid");
         let added = Reader { added_at: Some(day(2)), ..reader(&record) };
-        assert_eq!(added.classify(&absent(&paid)), Some(Finding::Unhandled));
+        assert_eq!(added.classify(&absent(&paid)), Some(Classification::Unhandled));
         assert_eq!(added.classify(&absent(&logged("placed"))), None);
-        assert_eq!(added.classify(&Evidence { inbox_cutoff: Some(day(2)), ..absent(&paid) }), Some(Finding::Expired));
+        assert_eq!(
+            added.classify(&Evidence { inbox_cutoff: Some(day(2)), ..absent(&paid) }),
+            Some(Classification::Expired)
+        );
     }
 
     #[test]
@@ -235,11 +238,11 @@ mod tests {
         let paid = logged("paid");
         record.weaken_policy(Policy { is_unordered: true, ..Policy::default() });
         let rowless = Evidence { position: 3, inbox_cutoff: Some(day(2)), ..absent(&paid) };
-        assert_eq!(reader(&record).classify(&rowless), Some(Finding::Expired));
+        assert_eq!(reader(&record).classify(&rowless), Some(Classification::Expired));
         record.verification.settle(&[("shop/order".to_owned(), day(2))].into());
         assert_eq!(reader(&record).classify(&rowless), None);
         let unlogged = |number| Evidence { logged: None, log_cutoff: Some(day(number)), ..rowless };
         assert_eq!(reader(&record).classify(&unlogged(2)), None);
-        assert_eq!(reader(&record).classify(&unlogged(3)), Some(Finding::Expired));
+        assert_eq!(reader(&record).classify(&unlogged(3)), Some(Classification::Expired));
     }
 }

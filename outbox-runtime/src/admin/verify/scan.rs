@@ -15,7 +15,7 @@ use chrono::{DateTime, Utc};
 
 use super::{
     barrier::Barrier,
-    classify::{Evidence, Finding, Reader},
+    classify::{Classification, Evidence, Reader},
     report::{EventState, Report},
     sides::{Origin, Prefix, Subject},
 };
@@ -280,8 +280,8 @@ impl<'a> Scan<'a> {
             let (first, position) = span.unwrap_or((1, 0));
             let evidence =
                 Evidence { sequence, position, first, logged, is_drained, inbox_cutoff, log_cutoff, has_expired_loss };
-            match if is_late.is_some() { Some(Finding::Undecided) } else { self.reader.classify(&evidence) } {
-                Some(Finding::Undecided) if self.undecided.len() < self.capacity => {
+            match if is_late.is_some() { Some(Classification::Undecided) } else { self.reader.classify(&evidence) } {
+                Some(Classification::Undecided) if self.undecided.len() < self.capacity => {
                     let awaited = match seen_at {
                         _ if is_late.is_some() => Awaited::Retry,
                         None => Awaited::Publication,
@@ -292,8 +292,8 @@ impl<'a> Scan<'a> {
                 }
                 Some(finding) => {
                     let is_early = index.zip(logged).is_some_and(|(index, event)| self.precedes_relay(index, event));
-                    report.missing_before_relay += u64::from(is_early && finding == Finding::Lost);
-                    if let (Finding::Lost | Finding::Unhandled, Some(event)) = (finding, logged)
+                    report.missing_before_relay += u64::from(is_early && finding == Classification::Lost);
+                    if let (Classification::Lost | Classification::Unhandled, Some(event)) = (finding, logged)
                         && !self.reader.is_gap(&evidence)
                     {
                         let prefix = self.prefix.trim_end_matches('/');
@@ -326,19 +326,22 @@ impl<'a> Scan<'a> {
         })
     }
 
-    fn add(&self, finding: Finding, (key, sequence): Numbered, logged: Option<&Logged>, report: &mut Report) {
+    fn add(&self, finding: Classification, (key, sequence): Numbered, logged: Option<&Logged>, report: &mut Report) {
         match (finding, logged) {
-            (Finding::Undecided, _) => report.add_count(EventState::Pending, 1),
-            (Finding::Unchecked, _) => report.unchecked += 1,
-            (Finding::Expired, _) => {
+            (Classification::Undecided, _) => report.add_count(EventState::Pending, 1),
+            (Classification::Unchecked, _) => report.unchecked += 1,
+            (Classification::Expired, _) => {
                 report.add_count(EventState::Unknown, 1);
                 report.candidates.expired += 1;
                 report.candidates.clocks.extend(self.clock());
             }
-            (Finding::Lost | Finding::Unhandled, None) => report.add_gap(key, sequence),
-            (Finding::Lost | Finding::Unhandled, Some(&Logged { event_id, recorded_at, ref event_type, .. })) => {
+            (Classification::Lost | Classification::Unhandled, None) => report.add_gap(key, sequence),
+            (
+                Classification::Lost | Classification::Unhandled,
+                Some(&Logged { event_id, recorded_at, ref event_type, .. }),
+            ) => {
                 let event = Located { key, sequence, event_id, recorded_at };
-                if finding == Finding::Lost {
+                if finding == Classification::Lost {
                     report.add_logged(EventState::Missing, event);
                 } else if self.subject.selects(recorded_at) && self.subject.selects_type(event_type, false) {
                     report.add_logged(EventState::Unhandled, event);
