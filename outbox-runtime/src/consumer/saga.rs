@@ -82,7 +82,7 @@ struct SagaRunner {
 }
 
 /// Why an event caused no transition. The value is the label of a metric.
-type Unhandled = &'static str;
+type UnhandledReason = &'static str;
 
 impl AnySaga for Saga {
     fn name(&self) -> &'static str {
@@ -334,7 +334,7 @@ impl SagaRunner {
         Ok(retention.is_some_and(|limit| now - event.context.occurred_at > limit))
     }
 
-    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
+    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<UnhandledReason>, Failure> {
         let (key, mut transition) = self.compute(|machine| machine.start(start, event))?;
         let headers = start_headers(event, &key)?;
         if self.saga.has_waits() {
@@ -374,7 +374,7 @@ impl SagaRunner {
         Ok(None)
     }
 
-    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
+    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<UnhandledReason>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
         let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let instance = self.store.lock(tx, &key).await.map_err(failed)?;
@@ -401,7 +401,12 @@ impl SagaRunner {
         }
     }
 
-    async fn receive_outside(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Unhandled>, Failure> {
+    async fn receive_outside(
+        &self,
+        tx: &Tx,
+        reply: &Reply,
+        event: &Envelope,
+    ) -> Result<Option<UnhandledReason>, Failure> {
         let event_id = event.context.event_id;
         let key = self.compute(|_| reply.key(event))?;
         let key = key.filter(|key| with_tenant_prefix(key, &event.context.headers).chars().count() <= MAX_AGGREGATE_ID);
