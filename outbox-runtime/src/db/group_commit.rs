@@ -13,7 +13,7 @@ use super::{
 ///
 /// The caller must not hold a connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: Statement) -> Option<u64> {
-    batch::submit(db, Write(statement)).await
+    batch::submit(db, GroupedWrite(statement)).await
 }
 
 /// Runs a periodic write, on SQLite together with the others. Returns the number of affected rows.
@@ -26,9 +26,9 @@ pub(crate) async fn execute_chore(db: &DatabaseConnection, statement: &Statement
     autocommit::execute(db, statement).await
 }
 
-struct Write(Statement);
+struct GroupedWrite(Statement);
 
-impl Request for Write {
+impl Request for GroupedWrite {
     type Reply = u64;
 
     fn run<'a>(db: &'a DatabaseConnection, requests: &'a [Self]) -> Replies<'a, u64> {
