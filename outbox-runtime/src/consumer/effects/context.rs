@@ -41,7 +41,7 @@ use crate::{
     },
     db::{StoreError, is_invalid_data},
     event::{ERASED_TEXT, Envelope},
-    store::inbox::effects::{EffectJournal, EffectState, NewCall, StoredResponse},
+    store::inbox::effects::{EffectJournal, EffectState, NewCall, StepResponse},
     telemetry::chain,
 };
 
@@ -63,7 +63,7 @@ pub(super) enum Takeover {
 }
 
 pub(super) enum StepStart {
-    AlreadySucceeded(StoredResponse),
+    AlreadySucceeded(StepResponse),
     Claimed(Claim),
 }
 
@@ -286,14 +286,14 @@ impl EffectContext {
     pub(super) fn record_success<'a>(
         self: &'a Arc<Self>,
         step: &'a str,
-        response: StoredResponse,
-    ) -> BoxFuture<'a, Result<StoredResponse, EffectError>> {
+        response: StepResponse,
+    ) -> BoxFuture<'a, Result<StepResponse, EffectError>> {
         Box::pin(async move {
             self.in_task(step, move |context, step| Box::pin(context.store_response(step, response))).await
         })
     }
 
-    async fn store_response(&self, step: &str, mut response: StoredResponse) -> Result<StoredResponse, EffectError> {
+    async fn store_response(&self, step: &str, mut response: StepResponse) -> Result<StepResponse, EffectError> {
         let db = &self.instance.db;
         let journal = &self.journal;
         let mut delays = rejection_backoff();

@@ -14,7 +14,7 @@ use crate::{
         error::safe,
     },
     event::ERASED_TEXT,
-    store::inbox::effects::StoredResponse,
+    store::inbox::effects::StepResponse,
     telemetry::{chain, span},
 };
 
@@ -224,7 +224,7 @@ fn timed_out(limit: Duration) -> CallError {
     .into()
 }
 
-fn encode_response(response: &impl Serialize) -> StoredResponse {
+fn encode_response(response: &impl Serialize) -> StepResponse {
     let json = serde_json::to_string(response).map_err(|error| chain(&error))?;
     if json.len() > MAX_EFFECT_RESPONSE {
         return Err(format!("{} bytes of JSON exceed the limit of {MAX_EFFECT_RESPONSE}", json.len()));
@@ -232,7 +232,7 @@ fn encode_response(response: &impl Serialize) -> StoredResponse {
     Ok(json)
 }
 
-fn decode_response<T: DeserializeOwned>(step: &str, stored: &StoredResponse) -> Result<T, EffectError> {
+fn decode_response<T: DeserializeOwned>(step: &str, stored: &StepResponse) -> Result<T, EffectError> {
     match stored {
         Ok(json) => {
             serde_json::from_str(json).map_err(|source| EffectError::InvalidResponse { step: step.to_owned(), source })

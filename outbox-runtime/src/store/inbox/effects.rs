@@ -47,11 +47,11 @@ pub(crate) struct EffectRow {
     pub(crate) attempts: i32,
     /// The time until the latest call times out, or zero if it has.
     pub(crate) busy_for: Duration,
-    pub(crate) response: StoredResponse,
+    pub(crate) response: StepResponse,
 }
 
 /// The JSON response of a successful step, or the reason why it could not be stored.
-pub(crate) type StoredResponse = Result<String, String>;
+pub(crate) type StepResponse = Result<String, String>;
 
 /// A call that is about to be made.
 #[derive(Clone, Copy, Debug)]
@@ -128,7 +128,7 @@ impl EffectJournal {
         &self,
         db: &DatabaseConnection,
         step: &str,
-        response: &StoredResponse,
+        response: &StepResponse,
     ) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let state = self.scope.dialect().durably("'succeeded'");
@@ -253,7 +253,7 @@ impl EffectJournal {
     }
 }
 
-fn decode_response(row: &QueryResult) -> Result<StoredResponse, DbErr> {
+fn decode_response(row: &QueryResult) -> Result<StepResponse, DbErr> {
     let response: Option<String> = row.get("response")?;
     let error: Option<String> = row.get("last_error")?;
     Ok(response.ok_or_else(|| error.unwrap_or_default()))
