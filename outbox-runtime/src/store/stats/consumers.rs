@@ -139,7 +139,7 @@ pub struct ConsumerInstance {
 
 /// An instance's last heartbeat. The durations are ages.
 #[derive(FromRow)]
-struct InstanceRow {
+struct HeartbeatRow {
     consumer_name: String,
     instance_id: Uuid,
     instance_label: Option<String>,
@@ -182,7 +182,7 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
     );
     let entries = registry::list(db).await?;
     let mut consumers = BTreeMap::new();
-    let mut rows: Vec<InstanceRow> = autocommit::fetch_all(db, &dialect.statement(sql, [])).await?;
+    let mut rows: Vec<HeartbeatRow> = autocommit::fetch_all(db, &dialect.statement(sql, [])).await?;
     date_quiet_rows(db, &mut rows).await?;
     for row in rows {
         let entry = entries.iter().find(|entry| entry.name == row.consumer_name);
@@ -238,9 +238,9 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ConsumerHealth>, StoreE
 
 /// Counts a quiet instance as silent since an event that it has not received in time, because that event would have made
 /// it resume its heartbeats. A report must not write, so it cannot challenge the row.
-async fn date_quiet_rows(db: &DatabaseConnection, rows: &mut [InstanceRow]) -> Result<(), StoreError> {
+async fn date_quiet_rows(db: &DatabaseConnection, rows: &mut [HeartbeatRow]) -> Result<(), StoreError> {
     let is_reading =
-        |row: &InstanceRow| row.quiet_ms.is_some() && row.state == ConsumerState::Running && row.paused_ms.is_none();
+        |row: &HeartbeatRow| row.quiet_ms.is_some() && row.state == ConsumerState::Running && row.paused_ms.is_none();
     if !rows.iter().any(is_reading) {
         return Ok(());
     }
@@ -280,8 +280,8 @@ pub(crate) async fn inputs(db: &DatabaseConnection) -> Result<Vec<Inputs>, Store
     Ok(all)
 }
 
-fn add_instance(consumer: &mut ConsumerHealth, row: InstanceRow) {
-    let InstanceRow { instance_id: id, instance_label: label, state, problem, .. } = row;
+fn add_instance(consumer: &mut ConsumerHealth, row: HeartbeatRow) {
+    let HeartbeatRow { instance_id: id, instance_label: label, state, problem, .. } = row;
     let error = row.error_ms.zip(row.last_error);
     consumer.last_error = consumer.last_error.take().into_iter().chain(error).min();
     consumer.last_progress = consumer.last_progress.into_iter().chain(row.progress_ms).min();
