@@ -27,7 +27,7 @@ use crate::{
             Evidence,
             instances::LIVENESS_PROBE,
             record::{BEGINNING, RebuildRequest, Record, Stage},
-            registry::Lease,
+            registry::ConsumerLease,
             states::Refusal,
             versions::{Fleet, LowerVersions, Member},
         },
@@ -279,11 +279,13 @@ impl Database {
             && self.feed_readers.iter().any(|id| self.instances[id].expires_at > now())
     }
 
-    pub(super) fn lease(&self, id: i64) -> Lease {
+    pub(super) fn lease(&self, id: i64) -> ConsumerLease {
         match self.reader.map(|owner| &self.instances[&owner]) {
-            _ if self.reader == Some(id) => Lease::Own,
-            Some(owner) if owner.expires_at > now() && !owner.is_withdrawn => Lease::Taken(owner.expires_at - now()),
-            _ => Lease::Free,
+            _ if self.reader == Some(id) => ConsumerLease::Own,
+            Some(owner) if owner.expires_at > now() && !owner.is_withdrawn => {
+                ConsumerLease::Taken(owner.expires_at - now())
+            }
+            _ => ConsumerLease::Free,
         }
     }
 
@@ -365,7 +367,7 @@ impl Database {
     }
 
     pub(super) fn claim(&mut self, id: i64) {
-        if self.lease(id) == Lease::Free
+        if self.lease(id) == ConsumerLease::Free
             && (self.record.projection.is_claimable_by(self.instances[&id].version)
                 || is_mutated("ClaimIgnoresVersion"))
         {

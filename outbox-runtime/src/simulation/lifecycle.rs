@@ -21,7 +21,7 @@ use crate::{
         inbox::{
             instances::ConsumerState,
             record::{BEGINNING, Record},
-            registry::Lease,
+            registry::ConsumerLease,
         },
         outbox::segments::Segment,
     },
@@ -150,7 +150,7 @@ impl Lifecycle<'_> {
             let end = self.process.query(|db| db.end()).await?;
             planned.catch_up.set_unread(PRODUCER, vec![Segment::Feed { next: 0, end }]);
             let store = |db: &mut Database| {
-                if db.lease(id) == Lease::Own && db.record == before {
+                if db.lease(id) == ConsumerLease::Own && db.record == before {
                     db.record = planned.clone();
                 }
             };

@@ -33,7 +33,7 @@ use crate::{
         MAX_BUFFER_AGE,
         inbox::{
             record::{BEGINNING, Record},
-            registry::Lease,
+            registry::ConsumerLease,
         },
     },
     transport::Incoming,
@@ -135,7 +135,7 @@ impl Turn<'_> {
         loop {
             let rest = self.source.checkpoint();
             let save = |db: &mut Database| {
-                let is_current = db.lease(self.process.id) == Lease::Own && db.record.is_same_turn(self.record);
+                let is_current = db.lease(self.process.id) == ConsumerLease::Own && db.record.is_same_turn(self.record);
                 if is_current {
                     db.record.catch_up.set_unread(PRODUCER, rest.clone());
                     if rest.is_empty() {
@@ -242,7 +242,7 @@ impl Turn<'_> {
             config.version() == db.record.projection.version(),
             "version: a delivery wrote to the tables of another"
         );
-        assert!(!world.config.is_serial() || db.lease(*id) == Lease::Own, "lease: a delivery ran without it");
+        assert!(!world.config.is_serial() || db.lease(*id) == ConsumerLease::Own, "lease: a delivery ran without it");
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use crate::{
     store::inbox::{
         instances::ConsumerState,
         record::{Record, Stage},
-        registry::Lease,
+        registry::ConsumerLease,
         states::{Order, WaitReason},
         versions::LowerVersions,
     },
@@ -114,7 +114,7 @@ pub(crate) struct Facts {
     pub(crate) is_check_due: bool,
 
     // These are read with the record.
-    pub(crate) lease: Lease,
+    pub(crate) lease: ConsumerLease,
     pub(crate) is_paused: bool,
 
     // These are the actions of this turn, and their results.
@@ -161,16 +161,16 @@ impl Facts {
 
     /// Claims the lease if it is free. Continues with whether this instance has it.
     fn claim_lease(&self) -> ControlFlow<LifecycleStep, bool> {
-        self.require_if(self.lease == Lease::Free, Action::ClaimLease)?;
-        Continue(self.lease == Lease::Own)
+        self.require_if(self.lease == ConsumerLease::Free, Action::ClaimLease)?;
+        Continue(self.lease == ConsumerLease::Own)
     }
 
     fn release_lease(&self) -> ControlFlow<LifecycleStep> {
-        self.require_if(self.lease == Lease::Own, Action::ReleaseLease)
+        self.require_if(self.lease == ConsumerLease::Own, Action::ReleaseLease)
     }
 
     fn wait_for_lease(&self) -> LifecycleStep {
-        if let Lease::Taken(left) = self.lease { LifecycleStep::Wait(left) } else { IDLE }
+        if let ConsumerLease::Taken(left) = self.lease { LifecycleStep::Wait(left) } else { IDLE }
     }
 
     /// Reports `state`, and then takes `role`.
@@ -209,7 +209,7 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
         return leave_feed(facts);
     }
     // An instance releases the lease when the projection halts, so a standby can save a query until then.
-    let is_running = matches!(facts.lease, Lease::Taken(_)) && !facts.was_halted;
+    let is_running = matches!(facts.lease, ConsumerLease::Taken(_)) && !facts.was_halted;
     facts.require_if(config.keeps_feed_order() && !is_running, Action::FindHalt)?;
     if let Some(delay) = facts.retry_in {
         return retry_halt(facts, delay);
@@ -217,7 +217,8 @@ fn decide(config: &Config, record: &Record, facts: &Facts) -> Decision {
     if config.is_exclusive() && !facts.claim_lease()? {
         return stand_by(config, record, facts);
     }
-    let was_active = facts.lease == Lease::Own && !facts.was_standby && !facts.done.contains(&Action::ClaimLease);
+    let was_active =
+        facts.lease == ConsumerLease::Own && !facts.was_standby && !facts.done.contains(&Action::ClaimLease);
     // An index checks in every turn, because an error can have ended the turn of its claim. That needs no query.
     facts.require_if(config.is_index() || (config.is_projection() && !was_active), Action::Activate)?;
     if config.is_index() && config.revision() != record.index.revision() {
@@ -291,7 +292,7 @@ fn retry_halt(facts: &Facts, delay: Duration) -> Decision {
     facts.require(Action::Report(ConsumerState::Standby))?;
     facts.require(Action::MaintainLog)?;
     let delay = if facts.is_paused { Duration::MAX } else { delay };
-    let has_attempted = facts.lease == Lease::Own && !facts.done.contains(&Action::ClaimLease);
+    let has_attempted = facts.lease == ConsumerLease::Own && !facts.done.contains(&Action::ClaimLease);
     if !delay.is_zero() || has_attempted {
         facts.release_lease()?;
         // Without a backoff, other instances would never find the lease free.
@@ -389,7 +390,7 @@ mod tests {
                 let step = next_step(&self.config, &self.record, &self.facts);
                 let LifecycleStep::Do(action) = step else { break step };
                 if action == Action::ClaimLease {
-                    self.facts.lease = Lease::Own;
+                    self.facts.lease = ConsumerLease::Own;
                 }
                 effect(action, self);
                 self.facts.complete(action);
@@ -408,16 +409,16 @@ mod tests {
     #[test]
     fn standby_takes_over_once_the_lease_is_free() {
         let mut case = Case::new(true);
-        case.facts.lease = Lease::Taken(SECOND);
+        case.facts.lease = ConsumerLease::Taken(SECOND);
         case.check("Report(Standby) Disconnect Wait(1s)");
-        (case.facts.lease, case.facts.was_standby) = (Lease::Free, true);
+        (case.facts.lease, case.facts.was_standby) = (ConsumerLease::Free, true);
         case.check("FindHalt ClaimLease Activate Connect UnprotectLog RescheduleParked Report(Running) Live");
     }
 
     #[test]
     fn standby_is_not_reported_before_the_subscription_exists() {
         let mut case = Case::new(true);
-        case.facts.lease = Lease::Taken(SECOND);
+        case.facts.lease = ConsumerLease::Taken(SECOND);
         case.record.set_field("input", Input::Unsubscribed);
         case.check("Disconnect Wait(1s)");
     }
@@ -428,7 +429,7 @@ mod tests {
             "FindHalt ClaimLease Activate Report(Standby) Disconnect Wait(1s)",
             |action, case| {
                 if action == Action::Activate {
-                    case.facts.lease = Lease::Taken(SECOND);
+                    case.facts.lease = ConsumerLease::Taken(SECOND);
                 }
             },
         );
@@ -460,11 +461,11 @@ mod tests {
     #[test]
     fn halted_projection_holds_the_lease_for_one_attempt() {
         for (lease, delay, is_paused, expected) in [
-            (Lease::Free, Duration::ZERO, false, " ClaimLease Retry"),
-            (Lease::Own, Duration::ZERO, false, " ReleaseLease Wait(20ms)"),
-            (Lease::Free, SECOND, false, " Wait(1s)"),
-            (Lease::Free, Duration::ZERO, true, ""),
-            (Lease::Taken(SECOND), Duration::ZERO, false, ""),
+            (ConsumerLease::Free, Duration::ZERO, false, " ClaimLease Retry"),
+            (ConsumerLease::Own, Duration::ZERO, false, " ReleaseLease Wait(20ms)"),
+            (ConsumerLease::Free, SECOND, false, " Wait(1s)"),
+            (ConsumerLease::Free, Duration::ZERO, true, ""),
+            (ConsumerLease::Taken(SECOND), Duration::ZERO, false, ""),
         ] {
             let mut case = Case::new(true);
             case.facts = Facts { lease, is_paused, was_halted: true, ..case.facts };
@@ -499,10 +500,10 @@ mod tests {
     fn unknown_kind_or_input_stands_by_and_postpones_the_registration() {
         let mut case = Case::new(false);
         let known = case.record.clone();
-        (case.facts.lease, case.facts.is_registered) = (Lease::Own, false);
+        (case.facts.lease, case.facts.is_registered) = (ConsumerLease::Own, false);
         case.record.set_field("kind", Kind::Unknown("novel".into()));
         case.check("ReleaseLease Disconnect Report(Standby)");
-        case.facts.lease = Lease::Free;
+        case.facts.lease = ConsumerLease::Free;
         case.record.clone_from(&known);
         case.record.set_field("input", Input::Unknown("novel".into()));
         case.check("Disconnect Report(Standby)");

@@ -114,7 +114,7 @@ impl Entry {
 
 /// A consumer's lease, from the view of one instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Lease {
+pub(crate) enum ConsumerLease {
     #[default]
     Free,
     Own,
@@ -350,11 +350,11 @@ impl Registry {
         entry.record.projection.version() == self.instance.version()
     }
 
-    pub(crate) fn lease(&self, entry: &Entry) -> Lease {
+    pub(crate) fn lease(&self, entry: &Entry) -> ConsumerLease {
         match entry.leased_until {
-            _ if self.is_reader(entry) => Lease::Own,
-            Some(until) if entry.is_leased() => Lease::Taken((until - entry.now).to_std().unwrap_or_default()),
-            _ => Lease::Free,
+            _ if self.is_reader(entry) => ConsumerLease::Own,
+            Some(until) if entry.is_leased() => ConsumerLease::Taken((until - entry.now).to_std().unwrap_or_default()),
+            _ => ConsumerLease::Free,
         }
     }
 
