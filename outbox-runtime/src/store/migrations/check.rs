@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sea_orm::{DatabaseConnection, QueryResult};
 
 use super::{
-    columns::{self, Columns, Mismatch},
+    columns::{self, ColumnMismatch, Columns},
     format_0,
     schema::Schema,
     script::REVISION,
@@ -146,16 +146,16 @@ async fn check_columns(db: &DatabaseConnection, schema: Schema, meta: &QueryResu
 }
 
 /// Omits the tables and columns that MySQL's catalog only hides, because the role has no privilege on them.
-async fn confirm(db: &DatabaseConnection, mismatches: Vec<Mismatch>) -> Result<Vec<Mismatch>, StoreError> {
+async fn confirm(db: &DatabaseConnection, mismatches: Vec<ColumnMismatch>) -> Result<Vec<ColumnMismatch>, StoreError> {
     let mut confirmed = Vec::new();
     // MySQL denies such a role the access to a missing table too, so one denial answers for all tables.
     let mut is_restricted = false;
     for mismatch in mismatches {
         let (table, column) = match &mismatch {
-            Mismatch::MissingTable(_) if is_restricted => continue,
-            Mismatch::MissingTable(table) => (table, "1"),
-            Mismatch::MissingColumn(table, column) => (table, column.as_str()),
-            Mismatch::RequiredColumn(..) => {
+            ColumnMismatch::MissingTable(_) if is_restricted => continue,
+            ColumnMismatch::MissingTable(table) => (table, "1"),
+            ColumnMismatch::MissingColumn(table, column) => (table, column.as_str()),
+            ColumnMismatch::RequiredColumn(..) => {
                 confirmed.push(mismatch);
                 continue;
             }

@@ -18,14 +18,14 @@ pub(super) type Layout = BTreeMap<String, BTreeSet<String>>;
 
 /// A difference that would make a statement of this build fail.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Mismatch {
+pub(super) enum ColumnMismatch {
     MissingTable(String),
     MissingColumn(String, String),
     /// An unknown column that is `NOT NULL` and has no default.
     RequiredColumn(String, String),
 }
 
-impl fmt::Display for Mismatch {
+impl fmt::Display for ColumnMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::MissingTable(table) => write!(f, "table `{table}` is missing"),
@@ -36,8 +36,8 @@ impl fmt::Display for Mismatch {
 }
 
 /// Names the first mismatches, or returns `None` if there are none.
-pub(super) fn describe(mismatches: &[Mismatch]) -> Option<String> {
-    let mut parts: Vec<_> = mismatches.iter().take(MAX_NAMED).map(Mismatch::to_string).collect();
+pub(super) fn describe(mismatches: &[ColumnMismatch]) -> Option<String> {
+    let mut parts: Vec<_> = mismatches.iter().take(MAX_NAMED).map(ColumnMismatch::to_string).collect();
     if mismatches.len() > MAX_NAMED {
         parts.push(format!("and {} more", mismatches.len() - MAX_NAMED));
     }
@@ -61,19 +61,19 @@ impl Columns {
         self.0.get(table).is_some_and(|columns| columns.contains_key(column))
     }
 
-    pub(super) fn compare(&self, expected: &Layout) -> Vec<Mismatch> {
+    pub(super) fn compare(&self, expected: &Layout) -> Vec<ColumnMismatch> {
         let mut mismatches = Vec::new();
         for (table, columns) in expected {
             let Some(found) = self.0.get(table) else {
-                mismatches.push(Mismatch::MissingTable(table.clone()));
+                mismatches.push(ColumnMismatch::MissingTable(table.clone()));
                 continue;
             };
             for column in columns.iter().filter(|column| !found.contains_key(*column)) {
-                mismatches.push(Mismatch::MissingColumn(table.clone(), column.clone()));
+                mismatches.push(ColumnMismatch::MissingColumn(table.clone(), column.clone()));
             }
             for (column, _) in found.iter().filter(|(column, is_required)| **is_required && !columns.contains(*column))
             {
-                mismatches.push(Mismatch::RequiredColumn(table.clone(), column.clone()));
+                mismatches.push(ColumnMismatch::RequiredColumn(table.clone(), column.clone()));
             }
         }
         mismatches
