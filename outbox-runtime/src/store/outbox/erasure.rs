@@ -115,7 +115,7 @@ impl Payloads<'_> {
 
 /// A timer of the aggregate. JSON is read as text, because it may be corrupt.
 #[derive(FromRow)]
-struct TimerRow {
+struct TimerToErase {
     timer_id: Uuid,
     name: String,
     event_type: String,
@@ -372,7 +372,7 @@ impl AggregateErasure<'_> {
         );
         for key in Owner::new(self.aggregate_type, self.sequence_name, key).keys() {
             let selection: Vec<Value> = key.iter().cloned().chain([Value::from(&self.aggregate_id)]).collect();
-            for row in self.query(&select, selection).await?.decode::<TimerRow>()? {
+            for row in self.query(&select, selection).await?.decode::<TimerToErase>()? {
                 let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
                 let original = parse(&row.payload);
                 let event = payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;
