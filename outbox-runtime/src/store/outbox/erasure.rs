@@ -126,7 +126,7 @@ struct TimerToErase {
 
 /// An event in the log, and its repair. JSON is read as text, because it may be corrupt.
 #[derive(FromRow)]
-struct EventRow {
+struct EventToErase {
     event_id: Uuid,
     aggregate_type: String,
     aggregate_sequence: i64,
@@ -264,15 +264,15 @@ impl AggregateErasure<'_> {
 
     /// Returns the error for another tenant's event in the aggregate's own sequence. Skipping the event would not
     /// protect it, because consumers apply a marker to the whole sequence.
-    fn collision(row: &EventRow) -> EraseFailure {
+    fn collision(row: &EventToErase) -> EraseFailure {
         let problem = "it belongs to another tenant, or to none, and its aggregate has the same sequence ID; check the \
                        ID and the tenant";
-        let EventRow { event_id, schema_version, .. } = *row;
+        let EventToErase { event_id, schema_version, .. } = *row;
         EraseFailure::Event { event_id, event_type: row.event_type.clone(), schema_version, problem: problem.into() }
     }
 
     /// Returns the next events, for which relays store no more errors until the transaction ends. See [`try_exclude`].
-    async fn lock_page(&self, after: i64) -> Result<Vec<EventRow>, DbErr> {
+    async fn lock_page(&self, after: i64) -> Result<Vec<EventToErase>, DbErr> {
         match self.dialect {
             Dialect::Postgres => {
                 let sql = format!("SELECT 1 FROM pg_advisory_xact_lock({POSTGRES_LOCK})");
@@ -289,7 +289,7 @@ impl AggregateErasure<'_> {
         self.log_page(after).await
     }
 
-    async fn log_page(&self, after: i64) -> Result<Vec<EventRow>, DbErr> {
+    async fn log_page(&self, after: i64) -> Result<Vec<EventToErase>, DbErr> {
         let mut values: Vec<Value> = vec![self.sequence_name.into(), (&self.sequence_id).into(), after.into()];
         let filter = if is_shared_sequence(self.sequence_name) {
             values.extend([Value::from(self.aggregate_type), Value::from(self.aggregate_id.as_str())]);
@@ -315,8 +315,8 @@ impl AggregateErasure<'_> {
         self.query(&sql, values).await?.decode()
     }
 
-    async fn erase_event(&self, row: &EventRow, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
-        let EventRow { event_id, ref event_type, schema_version, .. } = *row;
+    async fn erase_event(&self, row: &EventToErase, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
+        let EventToErase { event_id, ref event_type, schema_version, .. } = *row;
         let id = self.dialect.uuid(event_id);
         let original = parse(&row.payload);
         let stored = serde_json::from_str::<Headers>(&row.headers).ok();
