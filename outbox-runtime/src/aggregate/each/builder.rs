@@ -37,7 +37,7 @@ const MIN_FAILED_PAGE: usize = 10;
 
 type EachMethod<'a, A> = Box<dyn Fn(&mut A) -> Result<(), BoxError> + Send + Sync + 'a>;
 type ProgressCallback<'a, K> = Box<dyn Fn(&Progress<K>) + Send + Sync + 'a>;
-type Hook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, anyhow::Result<()>> + Send + Sync>;
+type BoxedPageHook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, anyhow::Result<()>> + Send + Sync>;
 
 /// Calls a method on every root that a query selects. Returned by a root's `modify_each`; await it to run it.
 ///
@@ -88,7 +88,7 @@ pub struct ModifyEach<'a, A: Aggregate> {
     /// The key after which the next page starts. Unlike `KeyOf<A>`, this type is always `Clone` and `Sync`.
     after: Option<ValueTuple>,
     on_progress: Option<ProgressCallback<'a, KeyOf<A>>>,
-    before_commit: Option<Hook<KeyOf<A>>>,
+    before_commit: Option<BoxedPageHook<KeyOf<A>>>,
 }
 
 /// Implements the generated `modify_each` method.
@@ -145,7 +145,7 @@ impl<'a, A: Aggregate> ModifyEach<'a, A> {
     /// [`transact`] does not retry rolls the page back and stops the call.
     #[doc(alias = "checkpoint")]
     pub fn before_commit(mut self, hook: impl PageHook<KeyOf<A>>) -> Self {
-        let hook: Hook<KeyOf<A>> = Box::new(move |page, tx| hook.__call(page, tx));
+        let hook: BoxedPageHook<KeyOf<A>> = Box::new(move |page, tx| hook.__call(page, tx));
         self.before_commit = Some(hook);
         self
     }
