@@ -1,4 +1,15 @@
-//! Reverts the field changes of one `#[changed]` attribute to reconstruct the previous version.
+//! Reconstructs the fields of an event's previous version from one `#[changed]` attribute.
+//!
+//! An application keeps only the latest struct of an event, and lists how each version differs from the one before:
+//!
+//! ```text
+//! #[changed(in = 2, added(currency = Currency::Inr), renamed(amount => total))]
+//! struct OrderPlaced { total: i64, currency: Currency }
+//! ```
+//!
+//! Stored payloads of version 1 must still decode, so the macro undoes these changes to get `{ amount: i64 }`. It also
+//! needs the *source* of each new field in order to upcast, that is, to convert an old payload. Here, `total` comes
+//! from `amount`, and `currency` from its default. Changes that contradict each other are compile errors.
 
 use syn::{Attribute, Expr, GenericArgument, Ident, PathArguments, Type, Visibility};
 
@@ -60,20 +71,21 @@ pub(super) fn revert_fields(
     let mut reverter =
         Reverter { version, fields, histories: fields.iter().map(unchanged).collect(), has_upcaster, errors };
     for change in retyped {
-        reverter.retype(change.clone());
+        reverter.undo_retype(change.clone());
     }
     for change in renamed {
-        reverter.rename(change.clone());
+        reverter.undo_rename(change.clone());
     }
     for change in added {
-        reverter.add(change.clone());
+        reverter.undo_add(change.clone());
     }
     let previous_fields = reverter.previous_fields(removed.clone(), vis);
     (reverter.sources(), previous_fields)
 }
 
 impl Reverter<'_> {
-    fn find(&mut self, field: &Ident) -> Option<&mut FieldHistory> {
+    /// Reports an error and returns `None` if this version has no such field.
+    fn history_of(&mut self, field: &Ident) -> Option<&mut FieldHistory> {
         let found = self.fields.iter().position(|definition| definition.name == *field);
         if found.is_none() {
             self.errors.push_spanned(field, unknown_field_message(self.version, field, self.fields));
@@ -81,10 +93,10 @@ impl Reverter<'_> {
         self.histories.get_mut(found?)
     }
 
-    fn retype(&mut self, Retyped { attributes, field, old, conversion }: Retyped) {
+    fn undo_retype(&mut self, Retyped { attributes, field, old, conversion }: Retyped) {
         let errors = self.errors;
         let has_upcaster = self.has_upcaster;
-        let Some(history) = self.find(&field) else { return };
+        let Some(history) = self.history_of(&field) else { return };
         if !matches!(history.conversion, Conversion::None) {
             errors.push_spanned(&field, format!("duplicate `retyped` for `{field}` in this version"));
             return;
@@ -109,6 +121,7 @@ impl Reverter<'_> {
                 // The attribute itself may be the change, in which case inheriting it would misread old payloads.
                 errors.push_spanned(&field, unchanged_type_message(&field, &key));
             }
+            // `edits` are changes inside the field's JSON. They were written for the new type, and fit no other.
             if definition.has_known_type() && !has_same_items(&definition.ty, &old) {
                 definition.edits.clear();
             }
@@ -117,9 +130,9 @@ impl Reverter<'_> {
         history.conversion = conversion;
     }
 
-    fn rename(&mut self, Renamed { old, new }: Renamed) {
+    fn undo_rename(&mut self, Renamed { old, new }: Renamed) {
         let errors = self.errors;
-        let Some(history) = self.find(&new) else { return };
+        let Some(history) = self.history_of(&new) else { return };
         let Some(definition) = &mut history.old else { return };
         if history.is_renamed {
             let first = &definition.name;
@@ -147,11 +160,11 @@ impl Reverter<'_> {
         history.is_renamed = true;
     }
 
-    fn add(&mut self, Added { field, default }: Added) {
+    fn undo_add(&mut self, Added { field, default }: Added) {
         let errors = self.errors;
         let version = self.version;
         let has_upcaster = self.has_upcaster;
-        let Some(history) = self.find(&field) else { return };
+        let Some(history) = self.history_of(&field) else { return };
         if let (true, Some(old_field)) = (history.is_renamed, &history.old) {
             let old_field = &old_field.name;
             errors.push_spanned(
@@ -186,6 +199,7 @@ impl Reverter<'_> {
         history.default = default;
     }
 
+    /// Returns the fields that were not added, in their old form, followed by the `removed` ones.
     fn previous_fields(&self, removed: Vec<Removed>, vis: &Visibility) -> Vec<PayloadField> {
         let version = self.version;
         let mut previous_fields: Vec<PayloadField> = Vec::new();
@@ -237,7 +251,8 @@ impl Reverter<'_> {
     }
 }
 
-/// Returns whether two types are equal apart from the wrappers that a path passes through implicitly.
+/// Returns whether two types are equal apart from wrappers such as `Option` and `Vec`. A field path such as
+/// `lines.price` ignores those wrappers, so it means the same in both types.
 pub(super) fn has_same_items(a: &Type, b: &Type) -> bool {
     item_type(a) == item_type(b)
 }

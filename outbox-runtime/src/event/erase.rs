@@ -1,6 +1,15 @@
-//! Clears the sensitive fields and custom headers of an event. A field is sensitive if a `redact` list covers it.
+//! Removes personal data from one stored event, by clearing its custom headers and its *sensitive* fields, which are
+//! those that a `redact` list covers.
 //!
-//! Erased values are found by trying candidates against the event's decoder.
+//! An event is stored in the producer's log, and consumers may have copies, so an erasure has two sides:
+//!
+//! 1. The producer calls [`erase_original`] for each logged event of the aggregate. This also records the new values in
+//!    a [`Rule`] for the event's type and version. The rules are published in an [`Erased`] event, the *marker*.
+//! 2. A consumer that receives the marker calls [`erase_copy`] for each of its copies. The rules let it do so even if
+//!    it has no struct for the event, or one with fewer fields.
+//!
+//! An erased event must still decode, so a field cannot always become null. [`Eraser`] tries null, an empty value and
+//! the field's default, and keeps the first that decodes. A `pointer` is a JSON pointer, such as `/address/city`.
 
 use std::{
     collections::BTreeSet,
@@ -58,6 +67,7 @@ pub(crate) fn declared_rules(aggregate: &str) -> Erased {
     Erased { rules, ..Erased::default() }
 }
 
+/// Returns the rule that follows from the `redact` lists alone. It names the sensitive fields, but has no values yet.
 fn declared_rule(event_type: &str, schema_version: u16) -> Rule {
     let mut rule = Rule { event_type: event_type.to_owned(), schema_version, ..Rule::default() };
     let Redactor::Known(redactions) = Redactor::new(event_type, schema_version) else { return rule };
@@ -86,12 +96,14 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
         Some(index) => marker.rules.remove(index),
         None => declared_rule(&event.event_type, event.schema_version),
     };
+    // The JSON Schema of each struct for this version, and whether the original decodes as that struct.
     let shapes = catch_unwind(AssertUnwindSafe(|| shapes_of(event))).unwrap_or_default();
     erase_payload(event, &mut rule)?;
-    if let Some(eraser) = Eraser::new(event)? {
+    if let Some(eraser) = Eraser::if_sensitive(event)? {
         erase_undeclared(&eraser, &shapes, event, &mut rule);
     }
-    // A replacement that decodes leaves its original in `undecodable`, because the feed delivers the original.
+    // An operator may have replaced an undecodable event. A replacement that decodes must leave the ID in
+    // `undecodable`, because the database transport delivers the original.
     if !shapes.is_empty() && !shapes.iter().any(|(_, decodes)| *decodes) {
         // This is not added to the rule, which also applies to intact events.
         clear_all(&mut event.payload);
@@ -127,7 +139,7 @@ pub(crate) fn cleared_fields(event: &Envelope, original: &Value) -> BTreeSet<Str
 fn erase_undeclared(eraser: &Eraser, shapes: &[Shape], event: &mut Envelope, rule: &mut Rule) {
     let hidden = shapes
         .iter()
-        .map(|(schema, _)| differences("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
+        .map(|(schema, _)| masked_pointers("", &event.payload, &redacted_by_schema(schema.as_value(), &event.payload)));
     let undeclared = hidden.reduce(|one, other| &one & &other).unwrap_or_default();
     for pointer in undeclared {
         let Some(original) = event.payload.pointer_mut(&pointer).map(Value::take) else { continue };
@@ -140,18 +152,18 @@ fn erase_undeclared(eraser: &Eraser, shapes: &[Shape], event: &mut Envelope, rul
 }
 
 /// Returns the pointers of the parts of `value` that are masked in `shown`.
-fn differences(pointer: &str, value: &Value, shown: &Value) -> BTreeSet<String> {
+fn masked_pointers(pointer: &str, value: &Value, shown: &Value) -> BTreeSet<String> {
     match (value, shown) {
         (Value::Object(fields), Value::Object(others)) => fields
             .iter()
-            .filter_map(|(key, field)| Some(differences(&child(pointer, key), field, others.get(key)?)))
+            .filter_map(|(key, field)| Some(masked_pointers(&child_pointer(pointer, key), field, others.get(key)?)))
             .flatten()
             .collect(),
         (Value::Array(items), Value::Array(others)) => items
             .iter()
             .zip(others)
             .enumerate()
-            .flat_map(|(index, (item, other))| differences(&format!("{pointer}/{index}"), item, other))
+            .flat_map(|(index, (item, other))| masked_pointers(&format!("{pointer}/{index}"), item, other))
             .collect(),
         _ if value == shown => BTreeSet::new(),
         _ => BTreeSet::from([pointer.to_owned()]),
@@ -166,10 +178,11 @@ pub(crate) fn erase_copy(event: &mut Envelope, marker: &Erased) {
     }
     let original = event.payload.clone();
     // A copy that decodes may be the consumer's own replacement.
-    let is_undecodable = marker.undecodable.contains(&event.context.event_id) && Eraser::of(event).checks.is_empty();
+    let is_undecodable =
+        marker.undecodable.contains(&event.context.event_id) && Eraser::from_known_structs(event).checks.is_empty();
     let rule = marker.rules.iter().find(|rule| covers(rule, event));
     if let Some(rule) = rule {
-        apply(rule, &mut event.payload);
+        apply_values(rule, &mut event.payload);
     }
     if erase_payload(event, &mut Rule::default()).is_err() && rule.is_none() {
         event.payload = Value::Object(Map::new());
@@ -188,13 +201,13 @@ fn clear_declared(rule: &Rule, event: &mut Envelope) {
     if rule.fields.is_empty() && rule.all_except.is_none() {
         return;
     }
-    let eraser = Eraser::of(event);
+    let eraser = Eraser::from_known_structs(event);
     let keys: Vec<String> = event.payload.as_object().into_iter().flat_map(Map::keys).cloned().collect();
     let mut pointers = if event.payload.is_object() { Vec::new() } else { vec![String::new()] };
-    for key in keys.iter().filter(|key| !rule.values.contains_key(&child("", key))) {
+    for key in keys.iter().filter(|key| !rule.values.contains_key(&child_pointer("", key))) {
         let is_key_hidden = rule.all_except.as_ref().is_some_and(|shown| !shown.contains(key));
         if rule.fields.contains(key) || (is_key_hidden && !eraser.remove(event, "", key)) {
-            pointers.push(child("", key));
+            pointers.push(child_pointer("", key));
         }
     }
     for pointer in pointers {
@@ -224,7 +237,7 @@ fn covers(rule: &Rule, event: &Envelope) -> bool {
     rule.event_type == event.event_type && rule.schema_version == event.schema_version
 }
 
-fn apply(rule: &Rule, payload: &mut Value) {
+fn apply_values(rule: &Rule, payload: &mut Value) {
     for (pointer, value) in &rule.values {
         // The empty pointer comes from a payload that is not an object.
         if !pointer.is_empty() || !payload.is_object() {
@@ -235,7 +248,8 @@ fn apply(rule: &Rule, payload: &mut Value) {
 
 /// Erases a payload according to the structs in this program, and records the changes in `rule`.
 fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
-    let Some(eraser) = Eraser::new(event)? else { return Ok(()) };
+    let Some(eraser) = Eraser::if_sensitive(event)? else { return Ok(()) };
+    // The payload as operators see it. Whatever is masked or missing there is sensitive.
     let shown = Redactor::new(&event.event_type, event.schema_version).redact(&event.payload);
     let mut pointers = Vec::new();
     match event.payload.clone() {
@@ -246,7 +260,7 @@ fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
                     continue;
                 }
                 if shown.get(key) != Some(value) {
-                    pointers.push(child("", key));
+                    pointers.push(child_pointer("", key));
                 }
             }
         }
@@ -280,8 +294,8 @@ struct Eraser {
 }
 
 impl Eraser {
-    /// Returns `None` if no version of the event has a sensitive field.
-    fn new(event: &Envelope) -> Result<Option<Self>, String> {
+    /// Returns `None` if no version of the event has a sensitive field. Fails if this program lacks the event's struct.
+    fn if_sensitive(event: &Envelope) -> Result<Option<Self>, String> {
         let version = event.schema_version;
         let Some(latest) = EventDescriptor::find(&event.event_type) else {
             return Err(
@@ -304,11 +318,11 @@ impl Eraser {
                     .into(),
             );
         }
-        Ok(Some(Self::of(event)))
+        Ok(Some(Self::from_known_structs(event)))
     }
 
     /// Uses the structs that this program has for the event, if any.
-    fn of(event: &Envelope) -> Self {
+    fn from_known_structs(event: &Envelope) -> Self {
         let descriptors = || EventDescriptor::all_of(&event.event_type);
         Self {
             checks: descriptors().map(|known| known.check).filter(|check| accepts(*check, event)).collect(),
@@ -337,9 +351,9 @@ impl Eraser {
         }
         set(&mut event.payload, pointer, original.clone());
         match original {
-            Value::Object(fields) => {
-                fields.keys().all(|key| self.remove(event, pointer, key) || self.clear(event, &child(pointer, key)))
-            }
+            Value::Object(fields) => fields
+                .keys()
+                .all(|key| self.remove(event, pointer, key) || self.clear(event, &child_pointer(pointer, key))),
             Value::Array(items) => (0..items.len()).all(|index| self.clear(event, &format!("{pointer}/{index}"))),
             _ => false,
         }
@@ -377,7 +391,7 @@ fn empty_like(value: &Value) -> Value {
     }
 }
 
-fn child(pointer: &str, key: &str) -> String {
+fn child_pointer(pointer: &str, key: &str) -> String {
     format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))
 }
 

@@ -1,4 +1,7 @@
-//! The event that announces an erasure, and the defaults that replace erased fields.
+//! The types that an *erasure* needs. An erasure clears the personal data in the stored events of one aggregate.
+//!
+//! [`Erased`] tells consumers to clear their copies too, and contains a [`Rule`] for doing so per event type and
+//! version. [`FieldDefault`] supplies a value for an erased field that cannot be null.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,7 +70,11 @@ pub(super) struct Rule {
     pub(super) all_except: Option<BTreeSet<String>>,
 }
 
-/// Serializes the default of a field's type. Method lookup falls back to [`NoDefault`] if the bounds do not hold.
+/// Lets `#[derive(DomainEvent)]` get the default of a field's type as JSON, if the type has one.
+///
+/// A macro cannot tell whether a type implements `Default`, so it always generates `FieldDefault::of(|event|
+/// &event.field).json()`. If the bounds of that `json` do not hold, method lookup follows `Deref` to
+/// [`NoDefault::json`] instead of failing to compile.
 #[derive(Debug)]
 pub struct FieldDefault<T>(PhantomData<T>);
 

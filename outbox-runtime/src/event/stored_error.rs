@@ -1,11 +1,21 @@
-//! Errors as the tables store them, and the rules for showing them.
+//! Stores the errors of handlers and other code, and decides how much of them operators may see.
 //!
-//! An error may quote a redacted field, so its kind decides whether it is shown. The kind and the text share one value,
-//! `[safe: [KIND: SAFE TEXT] TEXT`. A column for the kind would go stale when an older release replaces the text.
+//! An event can have *redacted* fields, whose values must not appear in logs or tools. A handler's error may quote such
+//! a value, so its text is then hidden. Operators instead see its [kind](ErrorKind), any part that the application has
+//! marked as *safe*, and its *group*, a hash that is the same for similar errors.
 //!
-//! Formats 0 and 1 never wrote this prefix. They escaped a handler's text that starts with `[safe: `, and removed the
-//! brackets from safe text. Their other errors start with the library's own words. When they read the new form, they
-//! show only the part before the first `]`.
+//! The kind and both texts are stored in one value, because a separate column would go stale when an older release
+//! replaces the text:
+//!
+//! ```text
+//! [safe: [permanent: HTTP 503] the card of ada@example.com was declined
+//!         kind       safe text full text
+//! ```
+//!
+//! The unbalanced bracket is deliberate. Earlier releases, whose tables have formats 0 and 1, stored `[safe: SAFE TEXT]
+//! TEXT`, and show only the part before the first `]`, so they hide the full text of this form too. They never wrote
+//! `[safe: [` themselves: they removed the brackets from safe text, escaped a handler's text that starts with `[safe:
+//! `, and began other errors with the library's own words.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -132,7 +142,8 @@ impl StoredError {
         self.text
     }
 
-    /// Returns the value of the `error_group` column, which is the same as in format 1.
+    /// Returns the value of the `error_group` column. It hashes the form that earlier releases stored, so that an error
+    /// has the same group in all releases.
     pub(crate) fn group(&self) -> String {
         let Self { safe, text, .. } = self;
         if safe.is_empty() { error_group(text) } else { error_group(&format!("[safe: {safe}] {text}")) }
