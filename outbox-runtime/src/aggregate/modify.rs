@@ -1,4 +1,14 @@
-//! Operations that combine a locking load with a save.
+//! Implements `modify` and `load_or_create`, the methods that `#[aggregate]` generates to lock, load and save a *root*:
+//! the struct with an aggregate's rows and unsaved events.
+//!
+//! `Order::modify(&db, id, |order| order.pay())` locks and loads the order, calls the closure, and saves the order. The
+//! closure is called the *method*, and an error that it returns is a *rejection*, which saves nothing.
+//!
+//! Generic code is compiled again for each of its types, so `modify` sheds them in steps:
+//!
+//! 1. [`modify`] boxes the closure.
+//! 2. [`modify_typed`] hides the types of the root and the result in a [`Call`], and takes both out of it at the end.
+//! 3. [`modify_with_retries`] and [`modify_once`] do the work, and are not generic.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use std::convert::Infallible;
@@ -84,7 +94,7 @@ fn modify_typed<'a, A: Aggregate, T: Send + 'a, E: Send + 'a>(
 ) -> ModifyFuture<'a, Saved<A, T>, E> {
     let mut call = Call { method, latest: None };
     Box::pin(async move {
-        let saved = modify_any(db, A::__table(), id, &mut call).await;
+        let saved = modify_with_retries(db, A::__table(), id, &mut call).await;
         match (saved, call.latest) {
             (Ok(saved), Some((root, Ok(returned)))) => Ok(saved.with(root, returned)),
             (Err(ModifyError::Load(error)), _) => Err(ModifyError::Load(error)),
@@ -102,6 +112,7 @@ struct Call<'a, A, T, E> {
     latest: Option<(A, Result<T, E>)>,
 }
 
+/// A [`Call`] without its types.
 trait AnyCall: Send {
     /// Calls the method on a new root. Returns the root to save, or `None` after a rejection.
     fn run(&mut self, loaded: Loaded) -> Result<Option<&mut dyn AnyRoot>, LoadError>;
@@ -117,7 +128,7 @@ impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
         match self.latest.insert((root, result)) {
             (root, Ok(_)) => Ok(Some(root)),
             (root, Err(_)) => {
-                // The caller can continue after a rejection, but has no root to discard.
+                // Unsaved events would fail the caller's transaction, and the caller has no root to discard.
                 root.state_mut().clear();
                 Ok(None)
             }
@@ -129,13 +140,15 @@ impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
     }
 }
 
-fn modify_any<'a>(
+/// On a pool, runs each attempt in a new transaction, and retries like `transact`. In the caller's transaction, makes
+/// one attempt. The root and the method's value or rejection stay in `call`, so the result has `()` in their place.
+fn modify_with_retries<'a>(
     db: ConnectionKind<'a>,
     table: &'static Table,
     id: ValueTuple,
     call: &'a mut dyn AnyCall,
 ) -> ModifyFuture<'a, Saved<()>, ()> {
-    let ConnectionKind::Pool(pool) = db else { return Box::pin(modify_in(db, Lookup::key(table, id), call)) };
+    let ConnectionKind::Pool(pool) = db else { return Box::pin(modify_once(db, Lookup::key(table, id), call)) };
     Box::pin(async move {
         let mut attempts = Attempts::new(pool, TxPolicy::default());
         loop {
@@ -143,7 +156,7 @@ fn modify_any<'a>(
             // The caller has passed a pool, so an earlier call may have removed a child that this one adds.
             tx.writes().child_keys().is_incomplete = true;
             let result =
-                tx.enclosing().scope(modify_in(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
+                tx.enclosing().scope(modify_once(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
             if attempts.finish(tx, result.is_ok()).await.map_err(SaveError::Tx)?.is_break() {
                 return result;
             }
@@ -152,7 +165,8 @@ fn modify_any<'a>(
     })
 }
 
-async fn modify_in(
+/// Locks and loads the root, calls the method, and saves the root.
+async fn modify_once(
     tx: ConnectionKind<'_>,
     lookup: Lookup,
     call: &mut dyn AnyCall,
@@ -162,13 +176,14 @@ async fn modify_in(
     let root = call.run(loaded)?.ok_or(ModifyError::Rejected(()))?;
     let result = save_root(root, tx).await;
     if matches!(result, Err(SaveError::Conflict { .. })) {
-        // The caller can continue after a failed `expect_version`, but has no root to discard.
+        // As after a rejection, the caller can continue its transaction after a failed `expect_version`.
         root.state_mut().clear();
     }
     Ok(result.inspect_err(|_| call.reset())?)
 }
 
-/// Implements the generated `load_or_create` method.
+/// Implements the generated `load_or_create` method: locks the first root that `query` selects, or else saves the
+/// result of `create`.
 pub async fn load_or_create<A, F>(tx: &Tx, query: Select<A::Entity>, create: F) -> Result<A, SaveError>
 where
     A: Aggregate,

@@ -1,8 +1,19 @@
-//! Executes the plans of a root.
+//! Writes the changes to an aggregate's child rows, such as the lines of an order, when its root is saved.
 //!
-//! Deletes come first and inserts last, so that each can reuse the unique values that earlier statements have released.
-//! The rows of a later field may reference those of an earlier one, so deletes take the fields in reverse order. The
-//! foreign key serves as the version check: a child that something else has deleted or reparented is a conflict.
+//! Each `#[children]` field has a [`Plan`], which lists its current and its removed rows, and has nested plans for the
+//! children's own fields. Every statement must satisfy the foreign keys and unique indexes, so there are three passes:
+//!
+//! 1. Delete the `removed` rows, which frees their unique values. The rows of a later field may reference those of an
+//!    earlier one, so deletes take the fields in reverse order.
+//! 2. Update the changed rows, and then insert the new ones, parents before their children.
+//! 3. Delete the `emptied` rows. These were removed too, but still had a child that was moving to a newly inserted
+//!    parent.
+//!
+//! An ordered list stores each child's *position* in a column that may be unique. A row that is in another's way first
+//! moves to a *spare* position, above all those in use.
+//!
+//! Children have no version column. Each update and delete instead requires the foreign key that was loaded, so a child
+//! that another transaction has deleted or moved to another parent causes a conflict.
 
 use std::{collections::HashSet, slice};
 
@@ -30,7 +41,7 @@ type RowFuture<'a> = BoxFuture<'a, Result<(), WriteError>>;
 pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: UntypedRow, tx: ConnectionRef<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         delete_removed(plans, &[], &HashSet::new(), tx).await?;
-        store(plans, vec![root], tx).await?;
+        update_and_insert(plans, vec![root], tx).await?;
         delete_emptied(plans, tx).await
     })
 }
@@ -42,7 +53,8 @@ pub(in crate::aggregate) fn written_rows(plans: &[Plan]) -> Vec<WrittenRow> {
 
 /// Clears the references from `parent` to those of its children that `plans` delete, without running hooks.
 ///
-/// The parent is deleted next, so the database would otherwise refuse to delete its preferred child first.
+/// A parent may reference one of its children, such as a customer's default address. Children are deleted before their
+/// parent, which that reference would prevent.
 pub(in crate::aggregate) async fn release_children(
     writer: RowWriter<'_>,
     parent: &UntypedRow,
@@ -63,7 +75,8 @@ pub(in crate::aggregate) async fn release_children(
     Ok(())
 }
 
-/// `parents` are the current rows of the relation above, and `removed_parents` the indices of those that it deletes next.
+/// Runs the first pass. `parents` are the current rows one level up, and `removed_parents` are the indices of that
+/// level's loaded rows that are about to be deleted.
 fn delete_removed<'a>(
     plans: &'a mut [Plan],
     parents: &'a [Current],
@@ -80,7 +93,7 @@ fn delete_removed<'a>(
             }
             delete_removed(&mut plan.nested, &plan.current, &removed, tx).await?;
             delete(plan.relation, &plan.removed, tx).await?;
-            evacuate(plan, parents, removed_parents, tx).await?;
+            move_to_new_parents(plan, parents, removed_parents, tx).await?;
         }
         Ok(())
     })
@@ -104,9 +117,9 @@ async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Res
     Ok(())
 }
 
-/// Reparents the rows of removed parents, at spare positions. Their updates follow later, and show the reparenting to
-/// hooks.
-async fn evacuate(
+/// Moves the children that outlive a removed parent to their new parent, at spare positions, so that the old parent can
+/// be deleted. This runs no SeaORM hooks, which see the move in the ordinary update of the second pass.
+async fn move_to_new_parents(
     plan: &mut Plan,
     parents: &[Current],
     removed_parents: &HashSet<usize>,
@@ -129,14 +142,14 @@ async fn evacuate(
     Ok(())
 }
 
-fn store<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+fn update_and_insert<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         for plan in plans {
             attach(plan, &parents)?;
             update(plan, tx).await?;
             insert(plan, tx).await?;
             let rows = plan.current.iter().map(|child| child.row.clone()).collect();
-            store(&mut plan.nested, rows, tx).await?;
+            update_and_insert(&mut plan.nested, rows, tx).await?;
         }
         Ok(())
     })
@@ -157,17 +170,17 @@ async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError
     let mut spare = highest_position(plan).unwrap_or(0) + 1;
     if relation.position.is_some() {
         for old in &mut plan.emptied {
-            vacate(relation, old, spare, tx).await?;
+            move_to_spare(relation, old, spare, tx).await?;
             spare += 1;
         }
     }
     let mut changed: Vec<_> =
         plan.current.iter_mut().filter(|child| child.old.is_some() && child.is_changed()).collect();
-    for step in steps(relation, &changed) {
+    for step in update_order(relation, &changed) {
         let (PositionWrite::Vacate(index) | PositionWrite::Update(index)) = step;
         let Some(Current { row, old: Some(old), .. }) = changed.get_mut(index) else { continue };
         if let PositionWrite::Vacate(_) = step {
-            vacate(relation, old, spare, tx).await?;
+            move_to_spare(relation, old, spare, tx).await?;
         } else {
             let condition = relation.references(slice::from_ref(&old.parent));
             let writer = relation.writer();
@@ -182,7 +195,8 @@ fn highest_position(plan: &Plan) -> Option<i128> {
     rows.filter_map(|row| plan.relation.position_of(row)).max()
 }
 
-fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<PositionWrite> {
+/// Orders the updates so that no two children of a parent ever have the same position.
+fn update_order(relation: &Relation, changed: &[&mut Current]) -> Vec<PositionWrite> {
     let slots = changed.iter().map(|child| {
         let old = child.old.as_ref().and_then(|old| Some((old.parent_index, relation.position_of(&old.row)?)));
         (old, child.loaded_parent.zip(relation.position_of(&child.row)))
@@ -190,8 +204,13 @@ fn steps(relation: &Relation, changed: &[&mut Current]) -> Vec<PositionWrite> {
     order_updates(&slots.collect::<Vec<_>>())
 }
 
-/// Releases the position of a row until its update or delete.
-async fn vacate(relation: &Relation, old: &mut Old, spare: i128, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+/// Frees a row's position for another row, ahead of its own update or delete.
+async fn move_to_spare(
+    relation: &Relation,
+    old: &mut Old,
+    spare: i128,
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
     let loaded = old.row.clone();
     set_position(relation, &mut old.row, spare)?;
     update_without_hooks(relation, &old.row, &loaded, &old.parent, tx).await
