@@ -1,12 +1,19 @@
-//! Deterministic simulation of a consumer's instances on the database transport and on a broker.
+//! Tests a consumer's instances under random delays and faults, without a database, a broker or real time.
 //!
-//! The production `next_step`, `Record`, `LoopState`, `Presence`, `Quietness`, `Subscriber`, `Buffer`,
-//! `SubscriptionProgress` and `arrival::decide` run against models of their I/O. A seed determines the configuration,
-//! the workload and every delay and fault. Each run must end with all events applied and acknowledged.
+//! The production code that makes decisions, such as `next_step`, `LoopState` and `arrival::decide`, runs against the
+//! models of its I/O in the submodules. A [`Scenario`] is a script of timed actions, such as appending an event or
+//! killing a process. A seed determines every random choice, so a failure can be repeated. This file has the scenarios,
+//! their runner and then the tests, which use these terms:
 //!
-//! The runs cover catch-ups, quiet rows, takeovers, versions, rebuilds and switches to a broker, under kills, freezes,
-//! pauses and lost replies. No cursor may pass an unfinished event, and healthy work must have a bounded delay. They do
-//! not cover SQL, the drivers, failing handlers or cleanup.
+//! - The *feed* is the database transport's list of events. An instance's *cursor* is how far it has read its share.
+//! - A *replica* is a series of processes, each of which replaces the last. A *canary* is one replica that runs a new
+//!   release while the others do not.
+//! - An idle instance without peers replaces its heartbeats with a long *promise*, which makes its rows *quiet*. A
+//!   *challenge* ends the promise, so that the instance must write a heartbeat or count as dead.
+//! - A *mutation* is a deliberate bug. The tests at the end enable each one, to show that the checks can fail.
+//!
+//! Each run must end with all events applied and acknowledged. No cursor may pass an unfinished event, and healthy work
+//! must have a bounded delay. The runs do not cover SQL, the drivers, failing handlers or cleanup.
 //!
 //! `OUTBOX_TEST_SEED` runs one seed and prints its trace. A tenth of `OUTBOX_SIMULATION_SEEDS` is the number of seeds,
 //! because a run takes longer than the relay's. A hundredth is the number with catch-ups, rebuilds and switches.
@@ -93,6 +100,7 @@ enum Action {
 struct Scenario {
     config: Config,
     replicas: usize,
+    /// The probability that a message is lost, and also that it is late.
     loss: f64,
     script: Vec<(Duration, Action)>,
 }
@@ -115,6 +123,7 @@ impl Scenario {
         Self::busy().with_idle_spell()
     }
 
+    /// Chooses a random configuration, and spreads events and faults over [`FAULTY_PERIOD`].
     fn busy() -> Self {
         let is_projection = chance(0.25);
         let config = Config {
@@ -229,7 +238,7 @@ impl Scenario {
         (0..count).for_each(|index| self.append(Duration::ZERO, index % 20, Kind::Handled(SECOND / 10), 1));
     }
 
-    /// Restarts one replica after each `interval`.
+    /// Switches to the feed or to a broker, by restarting one replica after each `interval`.
     fn roll_out(&mut self, at: Duration, reads_feed: bool, interval: Duration) {
         self.script.push((at, Action::Deploy { reads_feed }));
         (0..self.replicas).for_each(|replica| self.inject(at + interval * replica as u32, replica, Fault::Stop));
@@ -375,7 +384,8 @@ fn first_failure(seeds: u64, test: fn()) -> Option<String> {
     })
 }
 
-fn check(seeds: u64, test: fn()) {
+/// Runs `test` with this many seeds, and panics at the first failure.
+fn check_seeds(seeds: u64, test: fn()) {
     if let Some(message) = first_failure(seeds, test) {
         panic!("{message}");
     }
@@ -390,18 +400,18 @@ fn assert_fast_events_within(limit: Duration, events: &[Event]) {
 
 #[test]
 fn invariants_hold_under_faults() {
-    check(env("OUTBOX_SIMULATION_SEEDS").map_or(40, |seeds| seeds / 10), || drop(Scenario::random().run()));
+    check_seeds(env("OUTBOX_SIMULATION_SEEDS").map_or(40, |seeds| seeds / 10), || drop(Scenario::random().run()));
 }
 
 #[test]
 fn invariants_hold_through_catch_ups_rebuilds_and_switches() {
-    check(env("OUTBOX_SIMULATION_SEEDS").map_or(12, |seeds| seeds / 100), || drop(Scenario::changing().run()));
+    check_seeds(env("OUTBOX_SIMULATION_SEEDS").map_or(12, |seeds| seeds / 100), || drop(Scenario::changing().run()));
 }
 
 /// The bound is the eight seconds of the history, one lease and the polls.
 #[test]
 fn peer_continues_the_catch_up_of_a_killed_instance() {
-    check(6, || {
+    check_seeds(6, || {
         let config = Config { concurrency: Some(1), ..reader(chance(0.5), Order::Feed) };
         let mut scenario = Scenario::steady(config, 2, Fault::Kill(SECOND * 90));
         scenario.add_history(80);
@@ -411,7 +421,7 @@ fn peer_continues_the_catch_up_of_a_killed_instance() {
 
 #[test]
 fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
-    check(4, || {
+    check_seeds(4, || {
         let concurrency = pick([1, 4]);
         let order = if concurrency > 1 { Order::Aggregate } else { Order::Feed };
         let config = Config { concurrency: Some(concurrency), ..Config::for_projection(order) };
@@ -427,7 +437,7 @@ fn idle_instances_finish_an_abandoned_rebuild_after_one_lease() {
 
 #[test]
 fn aborted_rollout_clears_nothing() {
-    check(2, || {
+    check_seeds(2, || {
         let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Stop);
         scenario.script.extend([(SECOND * 3, Action::Release(2)), (SECOND * 80, Action::Release(1))]);
         scenario.inject(SECOND * 81, 0, Fault::Stop);
@@ -437,7 +447,7 @@ fn aborted_rollout_clears_nothing() {
 
 #[test]
 fn rollout_and_rollback_rebuild_the_tables() {
-    check(4, || {
+    check_seeds(4, || {
         let mut scenario = Scenario::steady(Config::for_projection(Order::Feed), 2, Fault::Kill(SECOND));
         scenario.release(SECOND * 10, 2, SECOND * 3);
         scenario.release(SECOND * 60, pick([1, 3]), SECOND * 3);
@@ -459,7 +469,7 @@ fn claim_that_arrives_after_a_change_of_version_fails() {
 
 #[test]
 fn switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds() {
-    check(6, || {
+    check_seeds(6, || {
         let config = reader(chance(0.5), Order::Aggregate);
         // Without a second replica, the events of the downtime precede the broker's queue.
         let mut scenario = Scenario::steady(config, pick([1, 2]), Fault::Kill(SECOND));
@@ -474,7 +484,7 @@ fn switch_to_a_broker_and_back_delays_events_by_less_than_six_seconds() {
 
 #[test]
 fn canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed() {
-    check(2, || {
+    check_seeds(2, || {
         let mut scenario = Scenario::steady(Config::default(), 2, Fault::Stop);
         scenario.script.push((SECOND * 3, Action::Deploy { reads_feed: false }));
         let database = scenario.run_to_end();
@@ -485,7 +495,7 @@ fn canary_on_a_broker_takes_no_events_while_a_peer_reads_the_feed() {
 
 #[test]
 fn restart_after_a_kill_delays_events_by_less_than_four_seconds() {
-    check(12, || {
+    check_seeds(12, || {
         let config = reader(chance(0.5), Order::Feed);
         assert_fast_events_within(SECOND * 4, &Scenario::steady(config, 1, Fault::Kill(Duration::ZERO)).run());
     });
@@ -493,7 +503,7 @@ fn restart_after_a_kill_delays_events_by_less_than_four_seconds() {
 
 #[test]
 fn graceful_stop_during_a_long_call_neither_repeats_it_nor_delays_other_aggregates() {
-    check(6, || {
+    check_seeds(6, || {
         let mut scenario = Scenario::steady(Config::default(), 2, Fault::Stop);
         (0..2).for_each(|aggregate| scenario.append(SECOND * 3, aggregate, LONG, 1));
         let events = scenario.run();
@@ -504,7 +514,7 @@ fn graceful_stop_during_a_long_call_neither_repeats_it_nor_delays_other_aggregat
 
 #[test]
 fn peer_takes_over_from_a_stalled_or_frozen_instance() {
-    check(8, || {
+    check_seeds(8, || {
         let config = Config { concurrency: Some(1), ..reader(chance(0.5), Order::Feed) };
         let (fault, seconds) = pick([(Fault::Starve(SECOND * 90), 45), (Fault::Freeze(SECOND * 90), 12)]);
         assert_fast_events_within(SECOND * seconds, &Scenario::steady(config, 2, fault).run());
@@ -513,7 +523,7 @@ fn peer_takes_over_from_a_stalled_or_frozen_instance() {
 
 #[test]
 fn slow_burst_does_not_delay_other_aggregates() {
-    check(1, || {
+    check_seeds(1, || {
         let mut scenario = Scenario { replicas: 1, ..Scenario::default() };
         scenario.append(SECOND, 0, Kind::Handled(SECOND / 8), 1_000);
         scenario.append(SECOND, 1, FAST, 1);
@@ -536,7 +546,7 @@ fn backlog_of_a_busy_rate_limited_or_paused_instance_is_read_again_without_a_sta
 
 #[test]
 fn idle_instance_that_runs_alone_writes_only_its_renewals() {
-    check(1, || {
+    check_seeds(1, || {
         let mut scenario = Scenario::quiet(Config::default(), QUIET_AT);
         scenario.script.push((CHORE_INTERVAL * 2 + QUIET_AT, Action::ExpectQuiet(true)));
         let quiet_at = now() + QUIET_AT;
@@ -547,7 +557,7 @@ fn idle_instance_that_runs_alone_writes_only_its_renewals() {
 
 #[test]
 fn restart_after_a_kill_while_quiet_delays_events_by_less_than_four_seconds() {
-    check(8, || {
+    check_seeds(8, || {
         let at = QUIET_AT + up_to(SECOND * 2);
         let mut scenario = Scenario::quiet(reader(chance(0.5), Order::Feed), at);
         scenario.inject(at, 0, Fault::Kill(Duration::ZERO));
@@ -559,7 +569,7 @@ fn restart_after_a_kill_while_quiet_delays_events_by_less_than_four_seconds() {
 /// The bound is one lease and the time until the next heartbeat, with which the peer challenges.
 #[test]
 fn peer_takes_over_from_an_instance_that_becomes_quiet_after_its_start_and_dies() {
-    check(8, || {
+    check_seeds(8, || {
         let mut scenario = Scenario { config: reader(chance(0.5), Order::Feed), replicas: 1, ..Scenario::default() };
         // The freeze hides the peer, so the promises arrive after its liveness probes.
         scenario.inject(SECOND * 9 / 2, 0, Fault::Freeze(SECOND * 7 / 2));
@@ -574,7 +584,7 @@ fn peer_takes_over_from_an_instance_that_becomes_quiet_after_its_start_and_dies(
 
 #[test]
 fn instance_that_thaws_after_a_challenge_answers_it_although_its_renewal_is_due() {
-    check(1, || {
+    check_seeds(1, || {
         let (frozen_at, thawed_at) = (CHORE_INTERVAL.saturating_sub(SECOND * 2), CHORE_INTERVAL + SECOND * 2);
         let mut scenario = Scenario::quiet(Config::default(), frozen_at);
         scenario.inject(frozen_at, 0, Fault::Freeze(SECOND * 4));
@@ -613,7 +623,7 @@ fn promise_that_arrives_after_a_challenge_or_a_stop_changes_nothing() {
 
 #[test]
 fn last_of_two_replicas_does_the_work_of_the_other_and_becomes_quiet() {
-    check(8, || {
+    check_seeds(8, || {
         let mut scenario = Scenario { config: reader(chance(0.5), Order::Feed), replicas: 2, ..Scenario::default() };
         let at = QUIET_AT + up_to(SECOND * 2);
         let (fault, seconds) = pick([(Fault::Retire, 4), (Fault::Kill(RECOVERY_PERIOD), 12)]);
@@ -627,7 +637,7 @@ fn last_of_two_replicas_does_the_work_of_the_other_and_becomes_quiet() {
 
 #[test]
 fn replica_does_not_repeat_a_long_call_that_began_under_a_quiet_row() {
-    check(4, || {
+    check_seeds(4, || {
         let mut scenario = Scenario::quiet(Config { handler_timeout: SECOND * 90, ..Config::default() }, QUIET_AT);
         scenario.append_to_all(QUIET_AT, Kind::Handled(SECOND * 60));
         scenario.add_replica(QUIET_AT + SECOND / 4 + up_to(SECOND * pick([1, 20])));
@@ -638,7 +648,7 @@ fn replica_does_not_repeat_a_long_call_that_began_under_a_quiet_row() {
 /// Each delivery checks the lease and the order, so an unfenced write of the thawed instance would fail the run.
 #[test]
 fn quiet_instance_that_freezes_is_replaced_and_fenced() {
-    check(4, || {
+    check_seeds(4, || {
         let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), QUIET_AT);
         let length = SECOND * pick([5, 35]) + up_to(SECOND);
         scenario.inject(QUIET_AT, 0, Fault::Freeze(length));
@@ -652,7 +662,7 @@ fn quiet_instance_that_freezes_is_replaced_and_fenced() {
 
 #[test]
 fn successor_on_a_broker_replaces_a_killed_quiet_instance_within_six_seconds() {
-    check(4, || {
+    check_seeds(4, || {
         let at = QUIET_AT + up_to(SECOND * 2);
         let mut scenario = Scenario::quiet(reader(chance(0.5), Order::Aggregate), at);
         scenario.script.push((at, Action::Deploy { reads_feed: false }));
@@ -666,7 +676,7 @@ fn successor_on_a_broker_replaces_a_killed_quiet_instance_within_six_seconds() {
 
 #[test]
 fn canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes() {
-    check(2, || {
+    check_seeds(2, || {
         // The promise is older than the time for which a lower version must be silent.
         let at = QUIET_AT + LEASE * 3 + up_to(SECOND * 2);
         let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), at);
@@ -680,7 +690,7 @@ fn canary_does_not_reset_the_tables_of_a_quiet_version_that_freezes() {
 
 #[test]
 fn new_version_resets_the_tables_of_a_killed_quiet_one_after_30_to_40_seconds() {
-    check(2, || {
+    check_seeds(2, || {
         let at = QUIET_AT + LEASE * 3;
         let mut scenario = Scenario::quiet(Config::for_projection(Order::Feed), at);
         let downtime = up_to(SECOND * 60);

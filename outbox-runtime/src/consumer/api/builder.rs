@@ -1,4 +1,13 @@
-//! Configures, starts and stops a consumer.
+//! The public API for configuring, starting and stopping a consumer.
+//!
+//! One [`ConsumerBuilder`] configures three kinds of reader: a [`Consumer`] reacts to events, a [`Projection`] derives
+//! tables from them, and an [`Index`] updates another system. All three run as the same task, whose handle is a
+//! `Consumer`. A type's inherent methods stay in one file, so this one is long. Its parts are, in order:
+//!
+//! 1. The three kinds, and the conversions between their builders.
+//! 2. The options of projections (`K: HasTables`), of indexes, of plain consumers, and of all kinds (`K: 'static`).
+//!    Most only store a value in [`Config`].
+//! 3. Startup. `into_processor` validates the options and assembles the instance, and `process` runs it.
 
 use std::{
     marker::PhantomData,
@@ -293,11 +302,13 @@ pub type ProjectionBuilder = ConsumerBuilder<Projection>;
 #[debug("ConsumerBuilder {{ name: {name:?}, config: {config:?}, .. }}")]
 pub struct ConsumerBuilder<K = Consumer> {
     db: DatabaseConnection,
-    /// The first name, under which everything is stored.
+    /// The name under which the consumer first ran, and under which everything is stored. After a rename with
+    /// `stored_as`, the current name is in `config.alias`.
     name: Arc<str>,
     config: Config,
-    /// The options of a consumer that a projection or an index was given, after a conversion or through its settings.
-    /// Startup refuses those that differ from the behaviour of its kind.
+    /// A projection or an index can be given the options of a plain consumer, such as `unordered`, through `settings`
+    /// or after a conversion with `into`. They are kept here, so that startup can refuse those that its kind
+    /// contradicts.
     misplaced: ConsumerOptions,
     status: StatusReporter,
     handlers: Handlers,
@@ -474,7 +485,7 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// # fn main() {}
     /// ```
     pub fn reset(mut self, reset: impl ResetHandler) -> Self {
-        // It could use `TRUNCATE`, after which an older snapshot sees no rows.
+        // The rebuild cannot be atomic, because `reset` could use `TRUNCATE`, which hides rows from older snapshots.
         self.config.edit_projection(|options| options.atomic_obstacle = Some("it has its own `reset`"));
         self.handlers.set_reset(reset);
         self
@@ -726,7 +737,7 @@ impl<K: 'static> ConsumerBuilder<K> {
         super::validation::missing_erasure_choice(&self.config, &self.handlers)
     }
 
-    /// Returns the database, first name and logs.
+    /// Returns what a verification compares: the inbox's database and stored name, and the outboxes' databases.
     pub(crate) fn verification_target(&self) -> (DatabaseConnection, String, Vec<DatabaseConnection>) {
         (self.db.clone(), self.name.to_string(), self.config.logs.clone())
     }
@@ -1253,8 +1264,9 @@ impl ConsumerBuilder {
         })
     }
 
-    /// Returns the error with which a raised version would fail to start on `feed`. Leaves errors of the database to
-    /// that startup, which repeats the check.
+    /// Returns the error with which a projection would fail to start because its raised version cannot rebuild the
+    /// tables. `feed` is the database of the database transport. Ignores database errors, because startup repeats the
+    /// check.
     pub(crate) async fn find_refusal(&mut self, feed: Option<&DatabaseConnection>) -> Option<ConsumerError> {
         if self.config.version() <= 1 {
             return None;
@@ -1278,6 +1290,7 @@ impl ConsumerBuilder {
         (control, self.process(source, shutdown))
     }
 
+    /// Runs the consumer until `shutdown` is cancelled, the source closes or a fatal error occurs.
     pub(crate) fn process(
         self,
         source: BoxSource<'_>,
@@ -1300,6 +1313,7 @@ impl ConsumerBuilder {
         })
     }
 
+    /// Completes and validates the configuration, and assembles the state of one running instance.
     pub(crate) fn into_processor(self) -> Result<Processor, ConsumerError> {
         let Self { db, name, mut config, misplaced, status, mut handlers, .. } = self;
         handlers.skips_older_versions = config.skips_older_versions;
@@ -1322,6 +1336,7 @@ impl ConsumerBuilder {
         config.event_types.extend(types);
         config.has_unlisted_types = handlers.has_unlisted_types;
         config.aggregates = config.resolve_aggregates();
+        // Fail now if an `external` upcaster is missing, instead of at the first old event.
         steps.iter().try_for_each(|step| step.upcaster().map(drop))?;
         status.set_ordered(config.is_ordered());
         let quota = PoolShare::new(&db);

@@ -1,4 +1,13 @@
-//! Decides which events may have crashed an earlier instance. Performs no I/O.
+//! Decides which events may have crashed an earlier instance of the consumer. Performs no I/O.
+//!
+//! Suppose that an event makes its handler abort the process. No failure is recorded, so the event is redelivered and
+//! kills the next process too. The only evidence is the heartbeat row that each crashed instance leaves behind, here a
+//! [`Peer`]. Later instances narrow the cause down in two steps:
+//!
+//! 1. After a crash, they *track* the events that are old enough to have caused it, by listing them in their own row
+//!    while they run.
+//! 2. An event that two crashed instances have listed is a *suspect*. It is *isolated*, which means that it runs alone,
+//!    so that a further crash can be attributed to it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -20,7 +29,7 @@ const TRACKING_TIME: Duration = Duration::from_secs(30);
 const MAX_TRACKING_TIME: Duration = Duration::from_mins(10);
 /// An event is a suspect once it was running in this many crashes.
 const MIN_CRASHES: usize = 2;
-/// A younger instance has only registered, and has not sent another heartbeat.
+/// A peer with a shorter lifetime has written only its first heartbeat, so it may have died at startup.
 const STARTUP_TIME: Duration = Duration::from_millis(500);
 
 /// The precaution that an attempt needs.
@@ -38,17 +47,19 @@ pub(crate) struct Suspects {
     crashes: HashMap<Uuid, usize>,
     /// No crashed instance was running after this time.
     crashed_by: Option<DateTime<Utc>>,
-    /// How long events are tracked, from the first one.
-    duration: Duration,
-    started_at: Option<Instant>,
+    /// How long tracking continues after `first_tracked_at`.
+    tracking_time: Duration,
+    first_tracked_at: Option<Instant>,
+    /// The tracked events that this instance is running now.
     running: HashSet<Uuid>,
-    /// Counts the changes to `running`.
+    /// Counts the changes to `running`, so that the caller can tell whether the instance's row is up to date.
     version: u64,
     is_suspended: bool,
 }
 
-/// Returns whether a peer's last act may have been a crash, before the liveness probe can show that. A crash loop with
-/// immediate restarts would otherwise go unrecorded for seconds.
+/// Returns whether a peer may be dead, even if its heartbeat has not expired yet. Waiting for the expiry would leave a
+/// crash loop with immediate restarts unrecorded for seconds. A *quiet* peer has suspended its heartbeats while idle,
+/// so its row does not show whether it is alive.
 pub(crate) fn may_have_crashed(peer: &Peer) -> bool {
     peer.has_crashed
         || peer.is_quiet
@@ -68,14 +79,14 @@ impl Suspects {
             self.crashes.extend(peer.isolated_event.map(|event_id| (event_id, MIN_CRASHES)));
         }
         self.crashed_by = crashed.iter().map(|peer| Utc::now() - peer.silence.saturating_sub(HEARTBEAT_TIMEOUT)).max();
-        self.duration = MAX_TRACKING_TIME.min(crashed.iter().map(|_| TRACKING_TIME).sum());
+        self.tracking_time = MAX_TRACKING_TIME.min(crashed.iter().map(|_| TRACKING_TIME).sum());
     }
 
     pub(crate) fn is_active(&self) -> bool {
         self.crashed_by.is_some()
     }
 
-    /// Sets whether events run without any precaution.
+    /// Sets whether events run without any precaution, as in a rebuild's single transaction.
     pub(crate) fn set_suspended(&mut self, is_suspended: bool) {
         self.is_suspended = is_suspended;
     }
@@ -88,9 +99,9 @@ impl Suspects {
             return Some(Precaution::Isolate);
         }
         // A time in the future shows that the producer's clock cannot be compared.
-        let may_precede = event.occurred_at <= crashed_by || event.occurred_at > Utc::now();
-        let is_tracking = self.started_at.is_none_or(|at| at.elapsed() < self.duration);
-        ((crashes > 0 || (may_precede && is_tracking)) && !self.running.contains(&event.event_id))
+        let may_predate_crash = event.occurred_at <= crashed_by || event.occurred_at > Utc::now();
+        let is_tracking = self.first_tracked_at.is_none_or(|at| at.elapsed() < self.tracking_time);
+        ((crashes > 0 || (may_predate_crash && is_tracking)) && !self.running.contains(&event.event_id))
             .then_some(Precaution::Track)
     }
 
@@ -100,7 +111,7 @@ impl Suspects {
     }
 
     pub(crate) fn begin_tracking(&mut self, events: &[Uuid]) {
-        self.started_at.get_or_insert_with(Instant::now);
+        self.first_tracked_at.get_or_insert_with(Instant::now);
         self.running.extend(events);
         self.version += 1;
     }

@@ -1,17 +1,21 @@
-//! The heartbeat of an instance, which lasts from its start until its last job has ended.
+//! The heartbeat of an *instance*, which is one running copy of a consumer.
 //!
-//! An instance can hold a lease and slots of the feed, and have many calls running. They all name the instance, so one
-//! heartbeat keeps them, and they need no renewals of their own. The heartbeat also reports the instance's state. A row
-//! that expires without a recorded stop is a crash.
+//! Instances divide work among themselves, such as a projection's lease, shares of the database transport's feed, and
+//! running calls to other systems. If one dies, its *peers* must take over. Each instance therefore keeps renewing a
+//! row, from its start until its last job has ended, and owns its work for as long as that row has not expired. The row
+//! also reports the instance's state to operators.
+//!
+//! A row that expires without a recorded stop is a crash. A clean stop marks the row instead of deleting it, so the
+//! consumer is still expected to run until an operator removes it.
 //!
 //! A process that restarts after a crash finds a heartbeat that has not expired, and cannot tell whether it belongs to
 //! its predecessor or to a live replica. It therefore runs a *liveness probe*, which shortens the other heartbeats to
 //! three seconds. Live instances renew theirs in time, and a dead one's expires.
 //!
-//! An idle instance that runs alone replaces its heartbeats with a [promise](crate::store::quiet).
-//!
-//! A consumer is expected to run while it has a heartbeat row. A clean stop marks the row instead of deleting it, so
-//! only an operator can end the reports.
+//! An idle instance without peers would write heartbeats that nothing reads. It instead writes one
+//! [promise](crate::store::quiet) that lasts for minutes, and its row is then *quiet*. A peer that appears *challenges*
+//! that row, which makes it expire unless its owner resumes the heartbeats. Instances notice peers and challenges
+//! through the *watch*, a periodic query that all loops of the process share.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -54,7 +58,8 @@ pub(crate) async fn challenge_peers(instance: &Instance) -> Result<(), Abort> {
     with_retry(instance, || Box::pin(instance.store.heartbeat.challenge_peers(&instance.db))).await
 }
 
-/// Runs the liveness probe and deletes old rows. Another version must not, or it could make the owner seem gone.
+/// Runs the liveness probe and deletes old rows. An instance of a projection must not call this unless its version owns
+/// the tables, or it could make the owner seem gone.
 pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
     let Instance { db, store, .. } = instance;
     with_retry(instance, || store.heartbeat.probe_liveness(db)).await?;
@@ -63,9 +68,10 @@ pub(crate) async fn check_peers(instance: &Instance) -> Result<(), Abort> {
 
 pub(crate) struct Heartbeat<'a> {
     instance: &'a Instance,
-    /// Set once heartbeats are repeated.
+    /// Provides a dedicated connection, so that a busy application pool cannot delay heartbeats. Set by `during`.
     pool: Option<Arc<ServicePool>>,
     progress: ProgressTracker,
+    /// Reports an outage in the status for as long as it is held.
     outage: Option<OutageGuard<'a>>,
 }
 
@@ -120,15 +126,21 @@ impl<'a> Heartbeat<'a> {
         })
     }
 
+    /// Writes a heartbeat whenever one is due or the status has changed, or a promise instead while the instance is
+    /// idle.
     async fn repeat(&mut self, stop: &CancellationToken) {
         let Instance { db, config, store, status, presence, feed, .. } = self.instance;
         let interval = HEARTBEAT_INTERVAL.min(config.lease / 5);
-        // Reports find a dead instance by the events that wait for it, so they must be able to see its feed.
+        // A quiet instance that dies is noticed only by the events that wait for it. It may therefore become quiet
+        // only if its feed and its row are in the same pool's database.
         let shares_feed = feed.get().is_some_and(|feed| is_same_pool(feed, db));
         let mut probe = WatchProbe::new(db, if shares_feed { tick::PERIOD } else { HEARTBEAT_INTERVAL });
         probe.set(store.heartbeat.watch());
         let mut quietness = Quietness::new(config.lease);
-        let (mut written, mut processed, mut must_challenge) = (None, 0, false);
+        // The summary of the last report. `None` forces a write.
+        let mut last_summary = None;
+        let mut last_processed = 0;
+        let mut must_challenge = false;
         let mut due_at = Instant::now() + tick::align_write(interval);
         loop {
             let wake_at = due_at.min(Instant::now() + CHECK_INTERVAL).min(quietness.renew_at().unwrap_or(due_at));
@@ -139,7 +151,7 @@ impl<'a> Heartbeat<'a> {
                 reading = probe.next() => {
                     must_challenge |= Company::needs_challenge(reading.map(InstanceRow::company));
                     if self.follow_watch(reading, &mut quietness) {
-                        written = None;
+                        last_summary = None;
                     }
                 }
             }
@@ -148,17 +160,18 @@ impl<'a> Heartbeat<'a> {
             let report = self.report(now);
             let summary =
                 Some((report.state, report.is_withdrawn, report.problem.clone(), report.lag, status.incidents()));
-            let has_progressed = mem::replace(&mut processed, self.progress.processed) != processed;
+            let has_progressed = mem::replace(&mut last_processed, self.progress.processed) != last_processed;
             let is_at_rest = match report.state {
                 ConsumerState::Running => report.lag.is_none_or(|lag| lag == 0),
                 state => state == ConsumerState::Paused,
             };
-            let has_news = summary != written || has_progressed || report.is_withdrawn;
+            let has_news = summary != last_summary || has_progressed || report.is_withdrawn;
             quietness.set_idle(shares_feed && is_at_rest && !has_work && !has_news, now);
-            if summary == written && now < due_at.min(quietness.renew_at().unwrap_or(due_at)) {
+            if summary == last_summary && now < due_at.min(quietness.renew_at().unwrap_or(due_at)) {
                 continue;
             }
-            written = summary;
+            last_summary = summary;
+            // A scheduled heartbeat can share a statement with those of the other consumers in this process.
             let is_shared = now >= due_at && interval >= tick::PERIOD;
             due_at = Instant::now() + tick::align_write(interval);
             if let Some(promise) = quietness.next_promise(now) {
@@ -167,6 +180,7 @@ impl<'a> Heartbeat<'a> {
             if quietness.is_quiet() {
                 continue;
             }
+            // An instance that has long had no connection for its work lets its row expire, so that peers take over.
             if presence.is_cut_off() {
                 self.outage = Some(status.outage_guard());
             } else if !self.write(&report, is_shared).await {
@@ -178,7 +192,8 @@ impl<'a> Heartbeat<'a> {
         }
     }
 
-    /// Applies a reading of the consumer's rows. Returns whether this instance must answer with a heartbeat.
+    /// Applies the watch's reading of the consumer's rows, or `None` if it has failed. Returns whether the promise has
+    /// ended, so that this instance must write a heartbeat at once.
     fn follow_watch(&self, reading: Option<Reading>, quietness: &mut Quietness) -> bool {
         let Instance { status, presence, .. } = self.instance;
         let must_answer = quietness.observe(reading.map(InstanceRow::company));

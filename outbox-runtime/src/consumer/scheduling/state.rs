@@ -1,4 +1,7 @@
-//! The decisions of a turn's loop. Performs no I/O and reads no clock.
+//! Decides what an instance of a consumer does next: read events, start work, look for retries or stop.
+//!
+//! This is a state machine that performs no I/O and reads no clock. The driver passes it each [`Input`] and the time,
+//! and executes the [`Command`]s that it returns.
 //!
 //! ```text
 //! lifecycle ──▶ driver ── Input, now ──▶ state ──▶ scheduler  one queue per aggregate
@@ -8,13 +11,21 @@
 //!                 └──▶ jobs ──▶ processor          memory     backpressure
 //! ```
 //!
-//! An instance takes no work while it is stopping, paused or stalled. If it kept its share of the feed, no other
-//! instance could process those events. It therefore gives up its assignment, and drops the events that it has not
-//! started. Its running jobs continue, and other instances wait only for their locks and calls.
+//! - A *turn* is a period in which the instance has one role, such as catching up. Each has its own [`LoopState`].
+//! - A *job* is a task that applies a batch of deliveries, or retries *parked* events, which were stored for later.
+//! - The *feed* is the table of events that the database transport delivers instead of a broker.
+//! - The *assignment* is this instance's share of the source. A *lease* is the right to be the only active instance.
+//! - The *record* is the stored state that all instances of the consumer share.
+//!
+//! Normally, the instance takes an assignment, queues the deliveries by aggregate, and starts jobs as its limits allow.
+//!
+//! It takes no work while it is stopping, paused or stalled. If it kept its assignment, no other instance could process
+//! those events. It therefore gives the assignment up, and drops the events that it has not started. Its running jobs
+//! continue, and other instances wait only for their locks and calls.
 //!
 //! There are two exceptions. A pause applies to every instance, so none could use the lease, and its holder keeps it. A
 //! broker may not redeliver dropped events in order, so a paused or stalled instance keeps those that it has received
-//! from a broker (see `Origin`).
+//! from a broker (see [`Origin`]).
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -62,7 +73,8 @@ pub(crate) enum Phase {
     Working,
     /// An operator has paused all instances.
     Paused,
-    /// The slots or the buffer are full, and no job has ended for longer than the timeouts of handlers and steps explain.
+    /// The instance has no free permit or buffer space, and no job has ended for longer than the timeouts of handlers
+    /// and external calls explain.
     Stalled,
     /// The source has closed. The turn ends after the remaining events.
     Draining,
@@ -95,7 +107,7 @@ pub(crate) enum Command {
     /// Reads the due retries and the pause.
     Poll {
         running_jobs: usize,
-        /// Whether no job has run since the last poll, so that the watch can answer this one.
+        /// Whether no job has run since the last poll, so that the process's shared idle query can answer this one.
         is_idle: bool,
     },
     /// Reads the consumer's record before these events are filtered out.
@@ -274,12 +286,12 @@ impl<'a> LoopState<'a> {
     /// Returns when [`next_command`](Self::next_command) must be called even without an input.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         let leave_at = if let Some(Handover::LeaveBy(time)) = self.handover { Some(time) } else { None };
-        let of_phase = match self.phase {
+        let phase_deadline = match self.phase {
             Phase::Working | Phase::Paused | Phase::Stalled => self.poll_at,
             Phase::Draining => None,
             Phase::Ending { deadline } => deadline,
         };
-        [of_phase, leave_at, self.start_at, self.stall_at, self.expire_at, self.unhandled.next_deadline()]
+        [phase_deadline, leave_at, self.start_at, self.stall_at, self.expire_at, self.unhandled.next_deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -299,6 +311,7 @@ impl<'a> LoopState<'a> {
         self.needs_poll |= end.needs_poll;
         self.has_worked = true;
         self.stall_at = None;
+        // Whether a slow aggregate's deliveries may be parked, so that they do not keep other aggregates waiting.
         let may_postpone = match self.origin {
             Origin::Feed => self.is_full(),
             // A catch-up ends once its events are acknowledged, so it would leave postponed ones behind.
@@ -391,6 +404,8 @@ impl<'a> LoopState<'a> {
         }
     }
 
+    /// Reads the waiting events again once the oldest has reached [`MAX_BUFFER_AGE`]. `expire_at` may belong to an
+    /// event that has left the queue, so it is first recomputed.
     fn check_expiry(&mut self, now: Instant) {
         if self.expire_at.take_if(|at| *at <= now).is_some() {
             let oldest = self.scheduler.oldest_read().into_iter().chain(self.unhandled.oldest_read()).min();
@@ -401,6 +416,8 @@ impl<'a> LoopState<'a> {
         }
     }
 
+    /// Enters [`Phase::Stalled`] after the instance has been saturated for too long, and leaves it after it has had
+    /// room for a while. `stall_at` is the timer for both.
     fn check_stall(&mut self, now: Instant) {
         let is_saturated = self.running_jobs > 0 && (self.is_full() || self.resources.permits.is_exhausted());
         let delay = match self.phase {
@@ -413,8 +430,10 @@ impl<'a> LoopState<'a> {
             }
         };
         if self.stall_at.take_if(|at| *at <= now).is_none() {
+            // The timer has not fired. Start it, unless it is running.
             self.stall_at = self.stall_at.or(now.checked_add(delay));
         } else if is_saturated {
+            // An external call that is within its timeout explains the wait, and restarts the timer.
             self.stall_at = self.resources.calls.last_active_at(now).map(|at| at + delay).filter(|at| *at > now);
             if self.stall_at.is_none() {
                 self.stop_working(Phase::Stalled, now);
@@ -444,7 +463,7 @@ impl<'a> LoopState<'a> {
         }
         let Self { scheduler, resources: Resources { permits, throttle, .. }, .. } = self;
         while !permits.is_exhausted() {
-            // A suspended retry has no slot, and may wait indefinitely.
+            // A suspended retry has released its permit, and may wait indefinitely.
             let retries = scheduler.running_retries().saturating_sub(permits.suspended());
             let retry_at = throttle.next_retry(retries, scheduler.has_ready()).filter(|_| scheduler.is_retry_next());
             let ready_at = scheduler.has_ready().then(|| scheduler.held_until(capacity.batch, now).unwrap_or(now));

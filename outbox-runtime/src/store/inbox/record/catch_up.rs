@@ -1,4 +1,11 @@
-//! The checkpoint of a catch-up.
+//! The stored progress of a *catch-up*, in which a consumer reads earlier events before it processes new ones.
+//!
+//! Those events come from *logs*, the event tables of one or more producers. Logs keep growing, so the consumer first
+//! *measures* each one, which determines the segments that it must read. It then stores what is left as it advances, so
+//! that another instance can continue after a crash.
+//!
+//! A log is read either by time, or in the order of its *feed*, the list from which the database transport delivers. A
+//! consumer also catches up after a *switch* from the feed to a broker, to get the events that it had not read there.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,16 +19,18 @@ use crate::store::outbox::{history::Range, segments::Segment};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct CatchUp {
-    /// The unread part of each log, by producer ID. `None` until the reader has looked at the log.
+    /// The unread part of each log, by producer ID. `None` means not yet measured, and an empty list means fully read.
     logs: BTreeMap<String, Option<Vec<Segment>>>,
     /// If the logs are read by time, a time before which they include every commit.
     measured_at: Option<DateTime<Utc>>,
-    /// Whether the subscription has every event that is needed, so that retention cannot remove one.
+    /// Whether the consumer's subscription delivers every event that it needs, so that none is lost if a log expires.
     is_covered: bool,
     /// Whether it follows a switch or the loss of a subscription, so that the consumer may have processed events
     /// already.
     is_repeated: bool,
+    /// The number of events read so far.
     read: u64,
+    /// The estimated number of events to read, or 0 if it is unknown.
     total: u64,
     micros_per_event: Option<u64>,
     finished_at: Option<DateTime<Utc>>,
@@ -89,13 +98,13 @@ impl CatchUp {
         self.logs.extend(logs.map(|id| (id, None)));
     }
 
-    /// Fixes the events of the only log, which is read in the order of its feed.
+    /// Records the measurement of the only log, which is read in the order of its feed.
     pub(crate) fn measure_feed(&mut self, producer_id: &str, unread: Vec<Segment>) {
         self.total = unread.iter().map(Segment::size).sum::<Option<u64>>().unwrap_or(0);
         self.set_unread(producer_id, unread);
     }
 
-    /// Fixes the events of a log that is read by time. `now` must precede the query that has found `unread`.
+    /// Records the measurement of a log that is read by time. `now` must precede the query that has found `unread`.
     pub(crate) fn measure_by_time(&mut self, producer_id: &str, unread: Range, now: DateTime<Utc>) {
         self.measured_at.get_or_insert(now);
         self.set_unread(producer_id, vec![Segment::Time(unread)]);
@@ -118,7 +127,8 @@ impl CatchUp {
         self.finished_at = Some(now);
     }
 
-    /// Begins the catch-up of a switch from the feed of `producer_id`. The logs that have been read stay so.
+    /// Begins the catch-up of a switch from the feed of `producer_id`. That log and those of the previous catch-up
+    /// count as fully read, until [`append`](Self::append) adds to them. Any other log has yet to be measured.
     pub(super) fn begin_switch(
         &mut self,
         logs: impl Iterator<Item = String>,
@@ -126,8 +136,8 @@ impl CatchUp {
         measured_at: DateTime<Utc>,
     ) {
         let logs = logs.map(|id| {
-            let rest = (id == producer_id || self.has_log(&id)).then(Vec::new);
-            (id, rest)
+            let remainder = (id == producer_id || self.has_log(&id)).then(Vec::new);
+            (id, remainder)
         });
         *self = Self { logs: logs.collect(), is_repeated: true, measured_at: Some(measured_at), ..Self::default() };
     }
@@ -136,11 +146,12 @@ impl CatchUp {
     pub(super) fn append(&mut self, producer_id: String, unread: Option<Vec<Segment>>) {
         self.is_covered &= unread.is_some();
         self.total = 0;
-        let rest = self.logs.entry(producer_id).or_default();
-        *rest = rest.take().zip(unread).map(|(earlier, later)| earlier.into_iter().chain(later).collect());
+        let remainder = self.logs.entry(producer_id).or_default();
+        *remainder = remainder.take().zip(unread).map(|(earlier, later)| earlier.into_iter().chain(later).collect());
     }
 
-    /// `is_leased` tells whether an instance is reading the logs.
+    /// Returns the progress to report. It has a remaining time only if `is_leased`, which means that an instance is
+    /// reading.
     pub(super) fn progress(&self, is_leased: bool) -> ConsumerProgress {
         let Self { read, total, micros_per_event, .. } = *self;
         let seconds = |micros| total.saturating_sub(read).saturating_mul(micros).div_ceil(1_000_000);
