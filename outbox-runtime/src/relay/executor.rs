@@ -1,4 +1,17 @@
-//! Executes the state machine's commands against the database and the publisher.
+//! Performs the I/O of a *relay*, the task that publishes an outbox's pending events to a broker.
+//!
+//! The relay's decisions are made by a state machine without I/O. [`Executor::execute`] runs one of its database
+//! operations, and [`publish`] sends one batch to the broker. Both return the result as the state machine's next
+//! [`Input`]. The operations have three purposes:
+//!
+//! - Relays divide the aggregates into *lanes*. A relay claims, renews and releases *leases* on them.
+//! - It scans its lanes for pending events, and *completes* those that the broker has acknowledged, which removes them
+//!   from the queue.
+//! - If an event cannot be published, it writes a *hold*, which sets the aggregate aside until that event, the *head*,
+//!   is retried or repaired.
+//!
+//! With *fanout*, consumers also read the same events from the *feed*, the table of the database transport. The
+//! [`Feeder`] then adds events to the feed before the relay completes or holds them, so that the feed misses none.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -46,7 +59,8 @@ pub(super) struct Executor {
     feeder: Arc<Feeder>,
     /// When the database's settings last passed their check.
     settings_checked_at: Arc<Mutex<Option<Instant>>>,
-    /// A copy of this executor that uses a single connection.
+    /// A copy of this executor on a pool with a single connection, and the gate that admits operations to it while the
+    /// relay is idle. The usual pool would never shrink, because sqlx uses its connections in turn.
     idle: Option<Arc<(IdleGate, Self)>>,
 }
 
@@ -107,6 +121,8 @@ impl Executor {
         }
     }
 
+    /// Runs `operation` on the single connection if the relay is idle, and otherwise on the usual pool. Closes the idle
+    /// connections of the other one.
     pub(super) fn execute(self: Arc<Self>, operation: Operation, timeout: Duration) -> BoxFuture<'static, Input> {
         async move {
             let Some((gate, single)) = self.idle.as_deref() else { return self.run(operation, timeout).await };
@@ -114,8 +130,8 @@ impl Executor {
                 gate.record_activity();
             }
             let permit = gate.enter().await;
-            let (executor, other) = if permit.is_some() { (single, &*self) } else { (&*self, single) };
-            close_idle_connections(&other.db);
+            let (executor, unused) = if permit.is_some() { (single, &*self) } else { (&*self, single) };
+            close_idle_connections(&unused.db);
             let started_at = Instant::now();
             let input = executor.run(operation, timeout).await;
             // The connection of a cancelled statement keeps its slot for a while, which must not delay a renewal.
@@ -171,7 +187,7 @@ impl Executor {
             }
             Operation::ConfirmHeads(heads) => {
                 let mut heads: Vec<_> = heads.into_iter().map(|head| (head, Confirmation::Unknown)).collect();
-                let result = run_query(timeout, self.confirm(&mut heads).boxed()).await;
+                let result = run_query(timeout, self.confirm_heads(&mut heads).boxed()).await;
                 Input::HeadsConfirmed(heads, result)
             }
             Operation::WriteHolds(write) => {
@@ -202,6 +218,8 @@ impl Executor {
         }
     }
 
+    /// Writes the relay's heartbeat and extends its leases. After every four lease durations, also checks that the
+    /// database's settings are usable, and that no other service or transport has taken the outbox.
     async fn renew(&self, leases: &[Lease], report: RelayReport) -> Result<LeaseRenewal, StoreError> {
         // A relay that cannot see its events must not look healthy, or keep its lanes from relays that can.
         let checked_at = || self.settings_checked_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -227,7 +245,7 @@ impl Executor {
         Ok(LeaseRenewal { peers, owned: self.lanes.renew(leases).await? })
     }
 
-    /// Reads the setting that applies to the lanes that have just been claimed.
+    /// Reads whether fanout is enabled. A change ends all leases, so reading it after each claim is enough.
     async fn read_fanout(&self) -> Result<(), StoreError> {
         let feed = subscriptions::feed_state(&self.db).await?;
         if let Some(problem) = feed.find_conflict() {
@@ -250,8 +268,9 @@ impl Executor {
         holds::write(&self.db, &self.relay_id, new, blocked, has_fanout).await
     }
 
+    /// Removes published events from the queue. Returns the lanes that the relay still owns.
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
-        // Retention counts from a late publication, so those are recorded.
+        // An event that is published long after it was stored must not expire at once, so that time is recorded.
         let retention_ms = match self.config.retention.policy {
             Some(retention @ Retention::For(_)) => Some(retention.retention_ms()),
             None | Some(Retention::Forever) => events.iter().any(LeasedEvent::may_be_late).then_some(0),
@@ -264,7 +283,8 @@ impl Executor {
         Ok(owned)
     }
 
-    async fn confirm(&self, heads: &mut [(Head, Confirmation)]) -> Result<(), StoreError> {
+    /// Records that each head was published. A head is outdated if an operator has repaired it since the relay read it.
+    async fn confirm_heads(&self, heads: &mut [(Head, Confirmation)]) -> Result<(), StoreError> {
         for (head, confirmation) in heads {
             let is_confirmed = holds::confirm(&self.db, head).await?;
             *confirmation = if is_confirmed { Confirmation::Confirmed } else { Confirmation::Outdated };
@@ -281,6 +301,7 @@ async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreErr
 pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration, executor: &Executor) -> Input {
     let database = executor.database();
     let identity = &executor.identity;
+    // Publish nothing to a broker other than the one that the outbox has recorded.
     if let Err(error) = identity.check(timeout).await {
         return Input::Published(batch, 0, Err(error));
     }
