@@ -1,6 +1,8 @@
-//! The audit log of repairs.
+//! The dashboard page that lists the repairs that operators have made, newest first.
 //!
-//! The audit page folds a bulk skip when it reads the log, because erasure needs a stored row for each envelope.
+//! An operator can skip thousands of failed events at once. The audit log stores an entry for each one, so that an
+//! erasure can clear its copy of the event. Those entries would fill many pages, so this page *folds* adjacent
+//! skips into one row, which links to the unfolded list.
 
 use axum::{Extension, extract::Query};
 use maud::{Markup, html};
@@ -13,6 +15,7 @@ use super::{
     page::{Context, PageError, PageResult},
 };
 
+/// The number of entries that one query reads.
 const CHUNK_SIZE: u32 = 1_000;
 /// Limits the work for one page. A longer series of skips continues on the next page.
 const MAX_CHUNKS: u32 = 20;
@@ -35,29 +38,29 @@ struct Row {
 
 impl Row {
     fn is_continued_by(&self, entry: &AuditEntry) -> bool {
-        skip_key(entry).is_some_and(|key| skip_key(&self.newest) == Some(key))
+        fold_key(entry).is_some_and(|key| fold_key(&self.newest) == Some(key))
     }
 
     fn subject(&self) -> Markup {
-        let Some((consumer, ..)) = skip_key(&self.newest).filter(|_| self.count > 1) else {
+        let Some((consumer, ..)) = fold_key(&self.newest).filter(|_| self.count > 1) else {
             return subject(&self.newest);
         };
-        // The cursor is exclusive.
+        // A page starts after its cursor, so add one to include this row's newest entry.
         let before = Uuid::from_u128(self.newest.id.as_u128().saturating_add(1));
         html! {
             a href=(page_url(Some(before), true)) { "Skipped " @if self.is_partial { "at least " } (event_count(self.count)) }
-            (side(consumer))
+            (location(consumer))
         }
     }
 }
 
-/// Returns the consumer, actor and reason of a skip.
-fn skip_key(entry: &AuditEntry) -> Option<(Option<&str>, &str, &str)> {
+/// Returns the consumer, actor and reason that skips must share to be folded, or `None` for any other repair.
+fn fold_key(entry: &AuditEntry) -> Option<(Option<&str>, &str, &str)> {
     (entry.kind == "skip").then_some((entry.consumer.as_deref(), entry.actor.as_str(), entry.reason.as_str()))
 }
 
 /// Returns the rows of a page and the cursor of the next page.
-async fn read(
+async fn read_page(
     context: &Context,
     mut before: Option<Uuid>,
     unfold: bool,
@@ -96,7 +99,7 @@ pub(super) async fn show(
     Extension(context): Extension<Context>,
     Query(Cursor { before, unfold }): Query<Cursor>,
 ) -> PageResult {
-    let (entries, next) = read(&context, before, unfold).await?;
+    let (entries, next) = read_page(&context, before, unfold).await?;
     let rows = html! {
         @for row in &entries {
             @let entry = &row.newest;
@@ -117,10 +120,11 @@ pub(super) async fn show(
     Ok(context.page("audit", "Audit log", &body))
 }
 
-fn side(consumer: Option<&str>) -> Markup {
+fn location(consumer: Option<&str>) -> Markup {
     html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the outbox" } }
 }
 
+/// Describes what was repaired. An entry that concerns no event has a nil ID.
 fn subject(entry: &AuditEntry) -> Markup {
     let id = entry.event_id;
     let consumer = entry.consumer.as_deref();
@@ -129,7 +133,7 @@ fn subject(entry: &AuditEntry) -> Markup {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }
         _ if entry.kind.ends_with("_timer") => html! { "Timer " (id) },
-        _ if !id.is_nil() => html! { a href=(event_url(id)) { (short_id(id)) } (side(consumer)) },
+        _ if !id.is_nil() => html! { a href=(event_url(id)) { (short_id(id)) } (location(consumer)) },
         (Some(name), None) => html! { "Consumer " (name) },
         (None, _) => html! { "Database" },
     }
