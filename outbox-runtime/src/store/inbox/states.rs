@@ -131,79 +131,49 @@ impl Input {
 }
 
 /// Why a reader cannot begin, catch up or switch to a broker. Displays the problem and its remedy.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum WaitReason {
+    #[strum(to_string = "older events exist and it has no start; set `start_from` or run \
+                     `outbox consumers start NAME --from START --reason TEXT`, or set `stored_as` if it had another \
+                     name")]
     NeedsStart,
-    MissingLog {
-        producer_id: String,
-    },
-    Expired {
-        event_type: String,
-        producer_id: String,
-        remedy: ExpiryRemedy,
-    },
-    SwitchNeedsLog {
-        producer_id: String,
-    },
+    #[strum(to_string = "the log of producer `{producer_id}` is missing; pass it to `outbox`")]
+    MissingLog { producer_id: String },
+    #[strum(to_string = "`{event_type}` events have expired from the log of `{producer_id}`; {remedy}")]
+    Expired { event_type: String, producer_id: String, remedy: ExpiryRemedy },
+    #[strum(to_string = "it needs the log of producer `{producer_id}` to switch to a broker; pass it to `outbox`")]
+    SwitchNeedsLog { producer_id: String },
+    #[strum(
+        to_string = "it cannot switch to a broker, because no relay publishes its outbox; add `publish_to` to that \
+                     service. If it needs no further events of that outbox, run \
+                     `outbox subscriptions remove NAME --reason TEXT`"
+    )]
     SwitchNeedsRelay,
     /// The next instance that could take events replaces this with its own finding.
     #[serde(untagged)]
+    #[strum(to_string = "{UNKNOWN_REASON} {0}")]
     Unknown(Value),
 }
 
-impl fmt::Display for WaitReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NeedsStart => f.write_str(
-                "older events exist and it has no start; set `start_from` or run \
-                 `outbox consumers start NAME --from START --reason TEXT`, or set `stored_as` if it had another \
-                 name",
-            ),
-            Self::MissingLog { producer_id } => {
-                write!(f, "the log of producer `{producer_id}` is missing; pass it to `outbox`")
-            }
-            Self::Expired { event_type, producer_id, remedy } => {
-                write!(f, "`{event_type}` events have expired from the log of `{producer_id}`; {remedy}")
-            }
-            Self::SwitchNeedsLog { producer_id } => {
-                write!(f, "it needs the log of producer `{producer_id}` to switch to a broker; pass it to `outbox`")
-            }
-            Self::SwitchNeedsRelay => f.write_str(
-                "it cannot switch to a broker, because no relay publishes its outbox; add `publish_to` to that \
-                 service. If it needs no further events of that outbox, run \
-                 `outbox subscriptions remove NAME --reason TEXT`",
-            ),
-            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
-        }
-    }
-}
-
 /// How a reader can continue without expired events.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ExpiryRemedy {
+    #[strum(
+        to_string = "`accept_partial_history` continues without them, but the projection then permanently lacks their \
+                     data, unless you emit snapshot events"
+    )]
     AcceptPartialHistory,
+    #[strum(
+        to_string = "`outbox consumers rebuild NAME --accept-partial-history --reason TEXT` continues without them, \
+                     but the projection then permanently lacks their data, unless you emit snapshot events"
+    )]
     RequestPartialRebuild,
+    #[strum(to_string = "set `join_mid_stream` to continue without them")]
     JoinMidStream,
+    #[strum(to_string = "choose a later start, or set `join_mid_stream` to continue without them")]
     StartLater,
-}
-
-impl fmt::Display for ExpiryRemedy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::AcceptPartialHistory => {
-                "`accept_partial_history` continues without them, but the projection then permanently lacks their \
-                 data, unless you emit snapshot events"
-            }
-            Self::RequestPartialRebuild => {
-                "`outbox consumers rebuild NAME --accept-partial-history --reason TEXT` continues without them, but \
-                 the projection then permanently lacks their data, unless you emit snapshot events"
-            }
-            Self::JoinMidStream => "set `join_mid_stream` to continue without them",
-            Self::StartLater => "choose a later start, or set `join_mid_stream` to continue without them",
-        })
-    }
 }
 
 /// Why one release of a projection waits for a declared table. Other releases may keep running meanwhile.
@@ -255,103 +225,66 @@ impl fmt::Display for TableConflict {
 }
 
 /// Why a projection's tables lack earlier events, or have them in another order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum RebuildReason {
+    #[strum(to_string = "it has run with `order_by_aggregate`")]
     LostOrder,
-    AddedTable {
-        table: String,
-    },
-    AddedType {
-        event_type: String,
-    },
-    AddedLog {
-        producer_id: String,
-    },
+    #[strum(to_string = "table `{table}` was added later, was recreated, or has had another owner")]
+    AddedTable { table: String },
+    #[strum(to_string = "`{event_type}` has events from before its handler was added")]
+    AddedType { event_type: String },
+    #[strum(to_string = "it has not read the earlier events of `{producer_id}`")]
+    AddedLog { producer_id: String },
     /// Remains until a rebuild or a waiver.
     #[serde(untagged)]
+    #[strum(to_string = "{UNKNOWN_REASON} {0}")]
     Unknown(Value),
-}
-
-impl fmt::Display for RebuildReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::LostOrder => f.write_str("it has run with `order_by_aggregate`"),
-            Self::AddedTable { table } => {
-                write!(f, "table `{table}` was added later, was recreated, or has had another owner")
-            }
-            Self::AddedType { event_type } => write!(f, "`{event_type}` has events from before its handler was added"),
-            Self::AddedLog { producer_id } => write!(f, "it has not read the earlier events of `{producer_id}`"),
-            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
-        }
-    }
 }
 
 /// The logs without which a projection on a broker cannot know that it has every earlier event.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum MissingLog {
+    #[strum(
+        to_string = "it has read only what its broker retained; pass each producer's database to `outbox` and rebuild \
+                     it"
+    )]
     All,
-    Producer {
-        producer_id: String,
-    },
+    #[strum(to_string = "it has no log of producer `{producer_id}`; pass that to `outbox` and rebuild it")]
+    Producer { producer_id: String },
     /// Remains until a rebuild.
     #[serde(untagged)]
+    #[strum(to_string = "{UNKNOWN_REASON} {0}")]
     Unknown(Value),
-}
-
-impl fmt::Display for MissingLog {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::All => f.write_str(
-                "it has read only what its broker retained; pass each producer's database to `outbox` and rebuild it",
-            ),
-            Self::Producer { producer_id } => {
-                write!(f, "it has no log of producer `{producer_id}`; pass that to `outbox` and rebuild it")
-            }
-            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
-        }
-    }
 }
 
 /// Why an instance has not reset its projection.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Refusal {
+    #[strum(to_string = "cannot rebuild a paused projection; resume it first")]
     Paused,
+    #[strum(to_string = "cannot rebuild without a log; pass the database of each producer to `outbox`")]
     NoLog,
+    #[strum(to_string = "cannot reset unmanaged tables; pass a function that resets them to `reset`")]
     NoReset,
+    #[strum(to_string = "the request has expired")]
     Expired,
+    #[strum(to_string = "cannot rebuild without a handler for `{0}`; add one, or call `drop_event_type`")]
     MissingHandler(String),
+    #[strum(transparent)]
     IncompleteHistory(String),
+    #[strum(transparent)]
     NewerVersion(String),
+    #[strum(to_string = "failed to reset the projection; nothing was changed: {0}")]
     Reset(String),
+    #[strum(to_string = "several versions are running: {0:?}; finish the rollout first")]
     SeveralVersions(Vec<u32>),
     /// An atomic rebuild has rolled back at this event. This does not end a request, so it is never stored.
+    #[strum(to_string = "event {0} has failed, so the old rows remain; fix the handler or repair the event")]
     FailedEvent(Uuid),
     #[serde(untagged)]
+    #[strum(to_string = "{UNKNOWN_REASON} {0}")]
     Unknown(Value),
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Paused => f.write_str("cannot rebuild a paused projection; resume it first"),
-            Self::NoLog => f.write_str("cannot rebuild without a log; pass the database of each producer to `outbox`"),
-            Self::NoReset => f.write_str("cannot reset unmanaged tables; pass a function that resets them to `reset`"),
-            Self::Expired => f.write_str("the request has expired"),
-            Self::MissingHandler(name) => {
-                write!(f, "cannot rebuild without a handler for `{name}`; add one, or call `drop_event_type`")
-            }
-            Self::IncompleteHistory(problem) | Self::NewerVersion(problem) => f.write_str(problem),
-            Self::Reset(error) => write!(f, "failed to reset the projection; nothing was changed: {error}"),
-            Self::SeveralVersions(versions) => {
-                write!(f, "several versions are running: {versions:?}; finish the rollout first")
-            }
-            Self::FailedEvent(event_id) => {
-                write!(f, "event {event_id} has failed, so the old rows remain; fix the handler or repair the event")
-            }
-            Self::Unknown(value) => write!(f, "{UNKNOWN_REASON} {value}"),
-        }
-    }
 }
