@@ -367,13 +367,13 @@ pub(crate) async fn erasures_after(
     autocommit::query_map(db, || statement.clone(), |row| Ok(envelope(row, row.get("event_id")?)?)).await
 }
 
-/// Events of one sequence, newest first and with repairs applied.
+/// Events of one or more sequences, newest first and with repairs applied.
 #[derive(Debug, Default)]
 pub(crate) struct SequencePage {
     pub(crate) events: Vec<Envelope>,
-    /// The lowest number on this page, if the log has older events.
+    /// The `before` or `offset` of the next page, if the log has older events.
     pub(crate) next: Option<i64>,
-    /// Whether the log lacks an event of the page's range, which starts at `next` or else at 1.
+    /// Whether the log lacks an event of the page's range, which begins at 1 on the last page.
     pub(crate) has_gaps: bool,
 }
 
@@ -409,19 +409,9 @@ pub(crate) async fn read_sequence(
     Ok(SequencePage { events, next, has_gaps })
 }
 
-/// Events of one aggregate in several sequences, newest first and with repairs applied.
-#[derive(Debug, Default)]
-pub(crate) struct MergedPage {
-    pub(crate) events: Vec<Envelope>,
-    /// The `offset` of the next page, if the log has older events.
-    pub(crate) next: Option<i64>,
-    /// Whether this is the last page, and the log lacks an event of the sequences.
-    pub(crate) has_gaps: bool,
-}
-
 /// Returns `limit` events of the aggregate `id` in the sequences `sequence_ids`, after the newest `offset`.
 ///
-/// Erasure markers are not counted, so that an erasure does not shift the pages.
+/// Erasure markers are not counted, so that an erasure does not shift the pages. Only the last page reports gaps.
 pub(crate) async fn read_merged(
     db: &impl ConnectionTrait,
     name: &str,
@@ -429,7 +419,7 @@ pub(crate) async fn read_merged(
     id: &str,
     offset: i64,
     limit: usize,
-) -> Result<MergedPage, DbErr> {
+) -> Result<SequencePage, DbErr> {
     let dialect = dialect_of(db)?;
     let mut params = Params(vec![name.into()]);
     let bound: Vec<String> = sequence_ids.iter().map(|sequence_id| params.bind(sequence_id)).collect();
@@ -463,7 +453,7 @@ pub(crate) async fn read_merged(
     }
     let events: Vec<Envelope> = places.iter().filter_map(|place| found.remove(place)).collect();
     let has_gaps = next.is_none() && db.query_one_raw(find_gaps).await?.is_some();
-    Ok(MergedPage { events, next, has_gaps })
+    Ok(SequencePage { events, next, has_gaps })
 }
 
 /// Sorts each aggregate's events by sequence, within the places that they occupy. Equal times or a clock step can
