@@ -12,6 +12,7 @@ use super::{
         timers::NOT_RECURRING,
     },
     parked_event::error_text,
+    stats::query::fetch,
 };
 use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
 
@@ -50,38 +51,33 @@ pub(crate) struct Parked {
     pub(crate) changed_at: DateTime<Utc>,
 }
 
-async fn fetch<T: FromRow>(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<Vec<T>, StoreError> {
-    let statement = Dialect::of(db)?.statement(sql, values);
-    autocommit::fetch_all(db, &statement).await
-}
-
-async fn execute(db: &DatabaseConnection, sql: &str, values: Vec<Value>) -> Result<(), StoreError> {
-    let statement = Dialect::of(db)?.statement(sql, values);
+async fn execute(db: &DatabaseConnection, sql: &str, values: &[Value]) -> Result<(), StoreError> {
+    let statement = Dialect::of(db)?.statement(sql, values.to_vec());
     autocommit::execute(db, &statement).await.map(drop)
 }
 
 /// Returns the IDs of the pending events, in the order of their saves.
 pub(crate) async fn pending(db: &DatabaseConnection, route: Route) -> Result<Vec<Uuid>, StoreError> {
     let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", route.queue(Dialect::of(db)?));
-    fetch(db, &sql, Vec::new()).await
+    fetch(db, &sql, &[]).await
 }
 
 /// Like [`pending`], for the events that await only the relay.
 pub(crate) async fn in_feed(db: &DatabaseConnection) -> Result<Vec<Uuid>, StoreError> {
     let sql = format!("SELECT p.event_id FROM {} ORDER BY p.position", rows_in_feed(Dialect::of(db)?));
-    fetch(db, &sql, Vec::new()).await
+    fetch(db, &sql, &[]).await
 }
 
 /// Returns the IDs of the published events that were recorded at or after `since`, in the order of each sequence.
 pub(crate) async fn published(db: &DatabaseConnection, since: DateTime<Utc>) -> Result<Vec<Uuid>, StoreError> {
     let sql = "SELECT event_id FROM outbox_events WHERE event_id NOT IN (SELECT event_id FROM outbox_pending)
                  AND recorded_at >= $1 ORDER BY recorded_at, aggregate_sequence, event_id";
-    fetch(db, sql, vec![Dialect::of(db)?.timestamp(since)]).await
+    fetch(db, sql, &[Dialect::of(db)?.timestamp(since)]).await
 }
 
 /// Returns the ID and type of every event in the log.
 pub(crate) async fn logged(db: &DatabaseConnection) -> Result<Vec<(Uuid, String)>, StoreError> {
-    fetch(db, "SELECT event_id, event_type FROM outbox_events", Vec::new()).await
+    fetch(db, "SELECT event_id, event_type FROM outbox_events", &[]).await
 }
 
 /// Finds a table by its name in lowercase. The result has a schema only if `schema` is set.
@@ -102,8 +98,8 @@ pub(crate) async fn find_table(
         }
         Dialect::Sqlite => "SELECT 'main', name FROM sqlite_schema WHERE lower(name) = $1 AND COALESCE($2 = 'main', 1)",
     };
-    let values = vec![name.into(), schema.map(str::to_owned).into()];
-    let found = fetch::<(String, String)>(db, sql, values).await?.pop();
+    let values = [name.into(), schema.map(str::to_owned).into()];
+    let found = fetch::<(String, String)>(db, sql, &values).await?.pop();
     Ok(found.map(|(stored, name)| Table { schema: schema.and(Some(stored)), name }))
 }
 
@@ -112,7 +108,7 @@ pub(crate) async fn documents(db: &DatabaseConnection, index: &str) -> Result<Ve
     let sql = "SELECT consumer_name AS name, document_id AS subject, due_at, last_error,
                  COALESCE(stale_since, due_at) AS since
                FROM outbox_consumer_documents WHERE consumer_name = $1 ORDER BY document_id";
-    fetch(db, sql, vec![index.into()]).await
+    fetch(db, sql, &[index.into()]).await
 }
 
 /// Deletes pending rows without a lease.
@@ -126,13 +122,13 @@ pub(crate) async fn date_events(db: &DatabaseConnection, ids: &[Uuid]) -> Result
     let dialect = Dialect::of(db)?;
     let filter = dialect.in_list("event_id", "$1");
     let sql = format!("UPDATE outbox_events SET recorded_at = {} WHERE {filter}", dialect.now());
-    execute(db, &sql, vec![dialect.uuids(ids)]).await
+    execute(db, &sql, &[dialect.uuids(ids)]).await
 }
 
 /// Replaces the default of `published_at` with the test's time, from the position `start` onwards.
 pub(crate) async fn date_batches(db: &DatabaseConnection, start: i64) -> Result<(), StoreError> {
     let sql = format!("UPDATE outbox_feed SET published_at = {} WHERE first_position >= $1", Dialect::of(db)?.now());
-    execute(db, &sql, vec![start.into()]).await
+    execute(db, &sql, &[start.into()]).await
 }
 
 /// Returns the timers that have failed, and the earliest of the others. Omits those of recurring events.
@@ -143,7 +139,7 @@ pub(crate) async fn timers(db: &DatabaseConnection) -> Result<Vec<Deadline>, Sto
            OR t.fire_at = (SELECT min(fire_at) FROM outbox_timers WHERE {NOT_RECURRING} AND last_error IS NULL))
          ORDER BY t.fire_at, t.timer_id"
     );
-    fetch(db, &sql, Vec::new()).await
+    fetch(db, &sql, &[]).await
 }
 
 /// Returns the instances of a saga that have a deadline or are stuck, and its buffered events.
@@ -155,8 +151,8 @@ pub(crate) async fn saga_deadlines(db: &DatabaseConnection, saga: &str) -> Resul
     let buffered = "SELECT saga_name AS name, saga_key AS subject, last_error, deadline AS since,
                       CASE WHEN retry_at > deadline THEN retry_at ELSE deadline END AS due_at
                     FROM outbox_consumer_saga_buffer WHERE saga_name = $1 AND deadline IS NOT NULL";
-    let mut deadlines = fetch::<Deadline>(db, instances, vec![saga.into()]).await?;
-    deadlines.extend(fetch::<Deadline>(db, buffered, vec![saga.into()]).await?);
+    let mut deadlines = fetch::<Deadline>(db, instances, &[saga.into()]).await?;
+    deadlines.extend(fetch::<Deadline>(db, buffered, &[saga.into()]).await?);
     Ok(deadlines)
 }
 
@@ -167,7 +163,7 @@ pub(crate) async fn parked(db: &DatabaseConnection, consumer: &str) -> Result<Ve
                FROM outbox_consumer_parked
                WHERE consumer_name = $1 AND (reason <> 'behind_parked' OR retry_at IS NOT NULL)
                ORDER BY event_id";
-    fetch(db, sql, vec![consumer.into()]).await
+    fetch(db, sql, &[consumer.into()]).await
 }
 
 pub(crate) async fn set_retry_time(
@@ -178,7 +174,7 @@ pub(crate) async fn set_retry_time(
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = "UPDATE outbox_consumer_parked SET retry_at = $3 WHERE consumer_name = $1 AND event_id = $2";
-    execute(db, sql, vec![consumer.into(), dialect.uuid(event_id), dialect.timestamp(time)]).await
+    execute(db, sql, &[consumer.into(), dialect.uuid(event_id), dialect.timestamp(time)]).await
 }
 
 pub(crate) async fn set_document_time(
@@ -189,13 +185,13 @@ pub(crate) async fn set_document_time(
 ) -> Result<(), StoreError> {
     let time = Dialect::of(db)?.timestamp(time);
     let sql = "UPDATE outbox_consumer_documents SET due_at = $3 WHERE consumer_name = $1 AND document_id = $2";
-    execute(db, sql, vec![index.into(), document_id.into(), time]).await
+    execute(db, sql, &[index.into(), document_id.into(), time]).await
 }
 
 pub(crate) async fn make_timer_due(db: &DatabaseConnection, timer_id: Uuid) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!("UPDATE outbox_timers SET fire_at = {} WHERE timer_id = $1", dialect.now());
-    execute(db, &sql, vec![dialect.uuid(timer_id)]).await
+    execute(db, &sql, &[dialect.uuid(timer_id)]).await
 }
 
 /// Lets a consumer's cancelled calls time out.
@@ -203,7 +199,7 @@ pub(crate) async fn expire_calls(db: &DatabaseConnection, consumer: &str) -> Res
     let now = Dialect::of(db)?.now();
     let sql =
         format!("UPDATE outbox_consumer_effects SET busy_until = {now} WHERE consumer_name = $1 AND state = 'started'");
-    execute(db, &sql, vec![consumer.into()]).await
+    execute(db, &sql, &[consumer.into()]).await
 }
 
 /// Deletes the heartbeats of earlier deployments, which frees their leases.
@@ -214,5 +210,5 @@ pub(crate) async fn remove_other_instances(
 ) -> Result<(), StoreError> {
     let own = Dialect::of(db)?.uuid(own);
     let sql = "DELETE FROM outbox_consumer_instances WHERE consumer_name = $1 AND instance_id <> $2";
-    execute(db, sql, vec![consumer.into(), own]).await
+    execute(db, sql, &[consumer.into(), own]).await
 }

@@ -11,7 +11,7 @@ pub(crate) mod names;
 pub(crate) mod overview;
 pub(crate) mod passed;
 pub(crate) mod progress;
-mod query;
+pub(super) mod query;
 pub(crate) mod slots;
 pub(crate) mod subscriptions;
 pub(crate) mod verify;

@@ -4,7 +4,7 @@ use sea_orm::{DatabaseConnection, Value};
 
 use crate::db::{Dialect, FromRow, StoreError, autocommit};
 
-pub(super) async fn fetch<T: FromRow>(
+pub(in crate::store) async fn fetch<T: FromRow>(
     db: &DatabaseConnection,
     sql: &str,
     values: &[Value],
