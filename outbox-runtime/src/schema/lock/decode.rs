@@ -7,7 +7,10 @@ use serde_json::Value;
 use super::declared::DeclaredVersion;
 use crate::{
     event::{DecodeError, Envelope, UpcasterError, chain},
-    schema::value::{Node, find_difference},
+    schema::{
+        samples::{Gap, Rejection, generate},
+        value::{Node, find_difference},
+    },
 };
 
 /// How often a payload is decoded to find the parts that are not deterministic, such as the order of a `HashSet`.
@@ -33,6 +36,15 @@ fn raw(reader: &DeclaredVersion, version: u16, payload: &Value) -> Envelope {
 /// Decodes a payload of `version` as `reader`.
 pub(super) fn read(reader: &DeclaredVersion, version: u16, payload: &Value) -> Result<Node, Failure> {
     attempt(|| (reader.show)(&raw(reader, version, payload))).map(|fields| Node::from_fields(&fields))
+}
+
+/// Generates payloads that the struct of `version` decodes, and lists the parts of its schema that none covers.
+pub(super) fn generate_samples(declared: &DeclaredVersion, version: u16, examples: &[Value]) -> (Vec<Value>, Vec<Gap>) {
+    let decode = |payload: &Value| {
+        let result = read(declared, version, payload).map(drop);
+        result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
+    };
+    generate(&declared.source_schema, examples, &decode)
 }
 
 /// Masks the parts of `value` that differ when its payload is decoded again.

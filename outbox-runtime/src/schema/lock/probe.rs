@@ -6,12 +6,9 @@ use serde_json::{Value, json};
 
 use super::{
     declared::DeclaredVersion,
-    decode::{read, upcast},
+    decode::{generate_samples, read, upcast},
 };
-use crate::schema::{
-    pairing::{PathStep, Place},
-    samples::{Rejection, generate},
-};
+use crate::schema::pairing::{PathStep, Place};
 
 /// The struct of one version, and payloads that it decodes.
 pub(super) struct DecodeProbe<'a> {
@@ -22,11 +19,7 @@ pub(super) struct DecodeProbe<'a> {
 
 impl<'a> DecodeProbe<'a> {
     pub(super) fn new(declared: &'a DeclaredVersion, version: u16, examples: &[Value]) -> Self {
-        let decode = |payload: &Value| {
-            let result = read(declared, version, payload).map(drop);
-            result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
-        };
-        let (payloads, _) = generate(&declared.source_schema, &[examples, &declared.examples].concat(), &decode);
+        let (payloads, _) = generate_samples(declared, version, &[examples, &declared.examples].concat());
         Self { declared, version, payloads }
     }
 

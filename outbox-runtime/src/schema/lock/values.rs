@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::{
     declared::DeclaredVersion,
-    decode::{Failure, is_same, masked, read, upcast},
+    decode::{Failure, generate_samples, is_same, masked, read, upcast},
     error::location,
     file::{LockEntry, LockFile, Sample},
     map_order::check_map_order,
@@ -101,11 +101,7 @@ impl ValueChecker<'_> {
             // Older versions have no examples of their own, but share most fields with the latest.
             let inherited = self.declared.values().flat_map(|declared| declared.examples.iter().cloned());
             let examples: Vec<_> = payloads.iter().cloned().chain(inherited).collect();
-            let decode = |payload: &Value| {
-                let result = read(declared, version, payload).map(drop);
-                result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
-            };
-            let (generated, gaps) = generate(&declared.source_schema, &examples, &decode);
+            let (generated, gaps) = generate_samples(declared, version, &examples);
             payloads.splice(..0, generated);
             for Gap { path, rejection: Rejection { payload, reason } } in gaps {
                 if self.emitted(version).is_some() || reason.contains("missing field") {

@@ -4,19 +4,14 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use serde_json::Value;
-
 use crate::{
     event::{EventDescriptor, Reader},
-    schema::{
-        lock::{
-            additions::current_schema,
-            declared::declared_versions,
-            decode::read,
-            file::{LockEntry, LockFile, Origin, list_event_types},
-            metadata::origin_of,
-        },
-        samples::{Rejection, generate},
+    schema::lock::{
+        additions::current_schema,
+        declared::declared_versions,
+        decode::generate_samples,
+        file::{LockEntry, LockFile, Origin, list_event_types},
+        metadata::origin_of,
     },
 };
 
@@ -35,11 +30,7 @@ impl Produced {
     /// Describes the version that a linked struct writes.
     fn linked(event: &'static EventDescriptor) -> Option<Self> {
         let (latest, declared) = declared_versions(&[event]).pop_last()?;
-        let decode = |payload: &Value| {
-            let result = read(&declared, latest, payload).map(drop);
-            result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
-        };
-        let (samples, _) = generate(&declared.source_schema, &declared.examples, &decode);
+        let (samples, _) = generate_samples(&declared, latest, &declared.examples);
         let mut entry =
             LockEntry { schema: declared.writer_schema, examples: declared.examples, ..LockEntry::default() };
         entry.add_samples(samples);
