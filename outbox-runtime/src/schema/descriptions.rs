@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     normalize::{fingerprint, normalize},
-    pairing::find_variant,
+    pairing::{child_pointer, find_variant},
 };
 
 /// Descriptions by the JSON Pointer of their subschema. The root has the empty pointer.
@@ -33,8 +33,7 @@ fn collect(declared: &Value, root: &Value, pointer: &str, found: &mut Descriptio
             }
             ("properties" | "patternProperties", Value::Object(fields)) => {
                 for (name, field) in fields {
-                    let name = name.replace('~', "~0").replace('/', "~1");
-                    collect(field, root, &format!("{pointer}/{keyword}/{name}"), found);
+                    collect(field, root, &child_pointer(&format!("{pointer}/{keyword}"), name), found);
                 }
             }
             ("prefixItems" | "allOf", Value::Array(items)) => {

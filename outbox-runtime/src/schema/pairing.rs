@@ -40,7 +40,7 @@ impl Place {
     /// Returns the JSON Pointers of the values that `payload` has at this place.
     pub(super) fn pointers(&self, payload: &Value) -> Vec<String> {
         let follow = |pointer: String, step: &PathStep| {
-            let child = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+            let child = |key: &str| child_pointer(&pointer, key);
             match (step, payload.pointer(&pointer)) {
                 (PathStep::Key(key), _) => vec![child(key)],
                 (PathStep::Each, Some(Value::Array(items))) => {
@@ -99,8 +99,7 @@ pub(super) fn without_new_fields(old: &Value, new: &Value) -> Option<Value> {
 
 /// Returns the fields of the object `new` that the object `old` lacks.
 pub(super) fn new_fields(old: &Value, new: &Value) -> Vec<String> {
-    let names = new.get("properties").and_then(Value::as_object).into_iter().flat_map(serde_json::Map::keys);
-    names.filter(|name| property(old, name).is_none()).cloned().collect()
+    properties(new).map(|(name, _)| name).filter(|name| property(old, name).is_none()).cloned().collect()
 }
 
 pub(super) fn remove_name(object: &mut Value, keyword: &str, name: &str) {
@@ -202,4 +201,17 @@ pub(super) fn property<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
 
 pub(super) fn list<'a>(schema: &'a Value, keyword: &str) -> &'a [Value] {
     schema.get(keyword).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+}
+
+pub(super) fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    schema.get("properties").and_then(Value::as_object).into_iter().flatten()
+}
+
+pub(super) fn is_required(schema: &Value, name: &str) -> bool {
+    list(schema, "required").iter().any(|required| required == name)
+}
+
+/// Appends a key to a JSON pointer.
+pub(super) fn child_pointer(pointer: &str, key: &str) -> String {
+    format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))
 }

@@ -378,7 +378,7 @@ fn length(shape: &Shape, keyword: &str) -> Option<usize> {
     shape.get(keyword)?.as_u64()?.try_into().ok()
 }
 
-pub(super) fn is_required(shape: &Shape, name: &str) -> bool {
+fn is_required(shape: &Shape, name: &str) -> bool {
     shape.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|required| required == name))
 }
 

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     compatibility::{Strictness, check_readable, is_wider, narrow_to_type},
-    pairing::without_new_fields,
+    pairing::{is_required, properties, without_new_fields},
 };
 use crate::event::diff::ADDED_FIELDS;
 
@@ -249,18 +249,13 @@ fn conversion(path: &str, old: &Value, new: &Value) -> String {
 }
 
 fn fields(schema: &Value) -> Members<'_> {
-    let properties = schema.get("properties").and_then(Value::as_object).into_iter().flatten();
-    properties.map(|(name, field)| (name.as_str(), field)).collect()
+    properties(schema).map(|(name, field)| (name.as_str(), field)).collect()
 }
 
 /// Returns the name of the member that has `schema`, if there is exactly one.
 fn sole_member<'a>(members: &Members<'a>, schema: &Value) -> Option<&'a str> {
     let mut names = members.iter().filter(|(_, other)| **other == schema).map(|(name, _)| *name);
     names.next().filter(|_| names.next().is_none())
-}
-
-fn is_required(parent: &Value, name: &str) -> bool {
-    parent.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|other| other == name))
 }
 
 fn is_same_except(old: &Value, new: &Value, keywords: &[&str]) -> bool {

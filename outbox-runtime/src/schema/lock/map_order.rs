@@ -13,7 +13,7 @@ use super::{
     decode::{REPETITIONS, rewrite},
     file::LockEntry,
 };
-use crate::event::join_path;
+use crate::{event::join_path, schema::pairing::child_pointer};
 
 /// Marks the place of an object in the text of a payload.
 const PLACEHOLDER: &str = "outbox-map-placeholder";
@@ -65,7 +65,7 @@ impl Part<'_> {
     }
 
     fn child(&self, key: &str) -> Self {
-        Self { pointer: format!("{}/{}", self.pointer, key.replace('~', "~0").replace('/', "~1")), ..*self }
+        Self { pointer: child_pointer(&self.pointer, key), ..*self }
     }
 
     fn is_ordered(&self, object: &Map<String, Value>) -> bool {

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::schema::{
     compatibility::find_paths,
+    pairing::child_pointer,
     samples::{Gap, Rejection, distinct, generate},
 };
 
@@ -221,7 +222,7 @@ fn collect_positions<'a>(payload: &'a Value, path: &str, pointer: &str, all: &mu
         collect_positions(payload, path, &format!("{pointer}/{index}"), all);
     }
     for key in value.as_object().into_iter().flat_map(serde_json::Map::keys) {
-        let pointer = format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+        let pointer = child_pointer(pointer, key);
         let field = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
         collect_positions(payload, if all.contains_key(&field) { &field } else { path }, &pointer, all);
         if let Some(positions) = all.get_mut(&field) {

@@ -21,7 +21,7 @@ use crate::{
     event::find_key,
     schema::{
         compatibility::{find_hidden_variant, find_paths},
-        pairing::recorded_additions,
+        pairing::{is_required, property, recorded_additions},
         samples::{Gap, Rejection, generate},
         value::{Difference, Node, find_difference},
     },
@@ -335,11 +335,7 @@ fn unreadable(rust_path: &str, version: u16, payload: &Value, reason: &str) -> S
 fn drops_data(schema: &Value, sample: &Value, saved: &Value) -> bool {
     // Whether any object in the schema declares `key` as required or, with `false`, as optional.
     let is_declared = |key: &str, as_required: bool| {
-        let declares = |object: &Value| {
-            let required = object.get("required").and_then(Value::as_array);
-            object.get("properties").is_some_and(|fields| fields.get(key).is_some())
-                && required.is_some_and(|names| names.iter().any(|name| name == key)) == as_required
-        };
+        let declares = |object: &Value| property(object, key).is_some() && is_required(object, key) == as_required;
         !find_paths(schema, &declares).is_empty()
     };
     let is_dropped = |key: &str, value: &Value, saved: Option<&Value>| match saved {

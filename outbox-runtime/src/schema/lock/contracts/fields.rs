@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::schema::{
     compatibility::resolve_ref,
     lock::{declared::DeclaredVersion, decode::read},
-    pairing::{list, property},
+    pairing::{child_pointer, is_required, list, properties, property},
     samples,
 };
 
@@ -61,9 +61,9 @@ impl<'a> Walk<'a> {
         for index in 0..value.as_array().map_or(0, Vec::len) {
             let key = index.to_string();
             if let Some(element) = list(schema, "prefixItems").get(index) {
-                self.visit(element, &child(pointer, &key), &join(path, &key));
+                self.visit(element, &child_pointer(pointer, &key), &join(path, &key));
             } else if let Some(item) = schema.get("items") {
-                self.visit(item, &child(pointer, &key), &format!("{path}[]"));
+                self.visit(item, &child_pointer(pointer, &key), &format!("{path}[]"));
             }
         }
         if value.is_object() {
@@ -80,7 +80,7 @@ impl<'a> Walk<'a> {
             let alias = || unknown.iter().copied().find(|key| self.is_alias(pointer, key, name) == Some(true));
             let key = object.get(name).map(|_| name).or_else(alias);
             if let Some(key) = key {
-                self.visit(field, &child(pointer, key), &path);
+                self.visit(field, &child_pointer(pointer, key), &path);
                 self.fields.sent.insert(path);
             } else if !is_required(schema, name) && !self.has_arbitrary_keys(pointer) {
                 self.fields.missing.insert(path);
@@ -88,7 +88,7 @@ impl<'a> Walk<'a> {
         }
         if let Some(entry) = map_values(schema) {
             for key in unknown {
-                self.visit(entry, &child(pointer, key), &join(path, "*"));
+                self.visit(entry, &child_pointer(pointer, key), &join(path, "*"));
             }
         }
     }
@@ -170,18 +170,6 @@ fn tags(branch: &Value) -> impl Iterator<Item = (&str, &str)> {
 
 fn map_values(schema: &Value) -> Option<&Value> {
     schema.as_object().and_then(samples::map_values)
-}
-
-fn is_required(schema: &Value, name: &str) -> bool {
-    schema.as_object().is_some_and(|shape| samples::is_required(shape, name))
-}
-
-fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    schema.get("properties").and_then(Value::as_object).into_iter().flatten()
-}
-
-fn child(pointer: &str, key: &str) -> String {
-    format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"))
 }
 
 fn join(path: &str, name: &str) -> String {
