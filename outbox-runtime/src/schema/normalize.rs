@@ -75,12 +75,7 @@ fn merge_string_variants(combinator: &str, keywords: &mut Map<String, Value>) {
     let (string_enums, mut others): (Vec<Value>, Vec<Value>) =
         std::mem::take(branches).into_iter().partition(is_string_enum);
     let mut names: Vec<Value> =
-        string_enums.into_iter().filter_map(|mut object| object.get_mut("enum").map(Value::take)).collect();
-    names = names
-        .into_iter()
-        .filter_map(|names| if let Value::Array(names) = names { Some(names) } else { None })
-        .flatten()
-        .collect();
+        string_enums.iter().filter_map(|branch| branch.get("enum")?.as_array()).flatten().cloned().collect();
     names.sort_by_cached_key(ToString::to_string);
     if others.is_empty() && keywords.len() == 1 {
         keywords.clear();
