@@ -134,11 +134,6 @@ fn parse_entries(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Err
     Ok(versions)
 }
 
-/// Returns the event types that have a lock file, in sorted order.
-pub(super) fn list_event_types(directory: &Path) -> Result<Vec<String>, String> {
-    list_json_files(directory)
-}
-
 /// Returns the sorted names of the JSON files in `directory`, without their extension.
 pub(super) fn list_json_files(directory: &Path) -> Result<Vec<String>, String> {
     match lock_file::list(directory) {

@@ -16,7 +16,7 @@ use super::{
     error::LockError,
     event_type::{LockOptions, check_event_type},
     exposure::{self, check_exposure},
-    file::{LockFile, list_event_types},
+    file::{LockFile, list_json_files},
     findings::Findings,
     line_set::LineSet,
     readers::{Readers, check::ReaderCheck},
@@ -187,7 +187,7 @@ impl SchemaLock {
     /// Returns [`LockError`] if the directory cannot be read.
     #[doc(hidden)]
     pub fn event_types(&self) -> Result<Vec<String>, LockError> {
-        let mut types = list_event_types(&self.directory).map_err(|problem| LockError { problems: vec![problem] })?;
+        let mut types = list_json_files(&self.directory).map_err(|problem| LockError { problems: vec![problem] })?;
         types.retain(|name| !self.schemas(name).is_ok_and(|schemas| schemas.is_empty()));
         Ok(types)
     }
@@ -257,7 +257,7 @@ impl SchemaLock {
 
     /// Allows a check without events only if there are lock files, and all their versions are dropped or discarded.
     fn check_all_dropped(&self, redo_from: Option<&Baseline>) -> Result<(), String> {
-        let names = list_event_types(&self.directory)?;
+        let names = list_json_files(&self.directory)?;
         let files: Vec<LockFile> = match redo_from {
             Some(baseline) => baseline.files.values().cloned().collect(),
             None => names.iter().map(|name| LockFile::read(&self.directory, name)).collect::<Result<_, _>>()?,
@@ -319,7 +319,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn check_events(&mut self, mut events: Vec<&'static EventDescriptor>) {
         let lock = self.lock;
-        let mut undeclared = match list_event_types(&lock.directory) {
+        let mut undeclared = match list_json_files(&lock.directory) {
             Ok(locked) => BTreeSet::from_iter(locked),
             Err(problem) => return self.problems.push(problem),
         };

@@ -10,7 +10,7 @@ use crate::{
         additions::current_schema,
         declared::declared_versions,
         decode::generate_samples,
-        file::{LockEntry, LockFile, Origin, list_event_types},
+        file::{LockEntry, LockFile, Origin, list_json_files},
         metadata::origin_of,
     },
 };
@@ -81,7 +81,7 @@ impl Producers {
 
     pub(super) fn add_directory(&mut self, directory: &Path, readers: &[&Reader]) -> Result<(), String> {
         let mut files = Vec::new();
-        for event_type in list_event_types(directory)? {
+        for event_type in list_json_files(directory)? {
             let LockFile { path, versions, .. } = LockFile::read(directory, &event_type)?;
             let Some((&latest, entry)) = versions.last_key_value() else { continue };
             let origin = entry.origin.clone();
