@@ -31,6 +31,15 @@ pub(super) fn read_baseline(directory: &Path, revision: &str) -> Result<Baseline
     Ok(baseline)
 }
 
+/// The last line of a conflict that a draft may have caused.
+pub(super) fn redo_help(against: Option<&Baseline>) -> String {
+    let revision = against.map_or("origin/main", |baseline| &baseline.revision);
+    format!(
+        "\nhelp: if you changed a draft that was never merged or deployed, run \
+         `OUTBOX_LOCK_REDO={revision} cargo test` instead"
+    )
+}
+
 /// The lock files of one event type in the working tree. A file with merge conflicts counts as two.
 pub(super) struct Drafts<'a> {
     baseline: &'a Baseline,

@@ -11,7 +11,7 @@ use super::{
     aggregates::{check_aggregate_names, redo_aggregate_names},
     baseline::Baseline,
     declared::{declared_versions, type_names},
-    drafts::{Drafts, read_baseline},
+    drafts::{self, Drafts, read_baseline},
     dropped::drop_help,
     error::LockError,
     event_type::{LockOptions, check_event_type},
@@ -433,13 +433,7 @@ impl Run<'_> {
             file.entries().next().is_some()
                 && self.against.and_then(|base| base.files.get(&file.event_type)) != Some(file)
         };
-        let revision = self.against.map_or("origin/main", |baseline| &baseline.revision);
-        (self.redo_from.is_none() && files.iter().any(may_have_draft)).then(|| {
-            format!(
-                "\nhelp: if you changed a draft that was never merged or deployed, run \
-                 `OUTBOX_LOCK_REDO={revision} cargo test` instead"
-            )
-        })
+        (self.redo_from.is_none() && files.iter().any(may_have_draft)).then(|| drafts::redo_help(self.against))
     }
 
     fn check_readers(&self, events: &[&'static EventDescriptor]) -> Findings {

@@ -17,6 +17,7 @@ use crate::{
     schema::lock::{
         baseline::Baseline,
         declared::type_names,
+        drafts::redo_help,
         error::{conflict_problem, file_problem},
         file::{READERS, escape, list_json_files, read_text, write_text},
         findings::Findings,
@@ -96,11 +97,7 @@ impl ReaderCheck<'_> {
             }
         }
         if let Some(last) = findings.conflicts.last_mut().filter(|_| self.redo_from.is_none()) {
-            let revision = self.against.map_or("origin/main", |baseline| &baseline.revision);
-            *last = format!(
-                "{last}\nhelp: if you changed a draft that was never merged or deployed, run \
-                 `OUTBOX_LOCK_REDO={revision} cargo test` instead"
-            );
+            last.push_str(&redo_help(self.against));
         }
         if let Some(baseline) = self.against.filter(|_| findings.conflicts.is_empty()) {
             findings.conflicts = self.check_against(baseline, &declared, &updated)?;
