@@ -46,3 +46,8 @@ pub(super) fn type_names(event: &'static EventDescriptor) -> impl Iterator<Item 
     let is_file_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
     std::iter::once(event.event_type).chain(event.formerly.iter().copied().filter(is_file_name))
 }
+
+/// The crate that declares an event.
+pub(super) fn crate_name(event: &EventDescriptor) -> &'static str {
+    event.rust_path.split("::").next().unwrap_or_default()
+}

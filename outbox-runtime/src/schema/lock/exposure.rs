@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::{
-    declared::type_names,
+    declared::{crate_name, type_names},
     file::{RedactionRule, escape},
     line_set::LineSet,
     metadata::{hides, redaction_rules},
@@ -74,10 +74,6 @@ impl VersionFields {
         }
     }
 
-    fn crate_name(&self) -> Option<&'static str> {
-        self.latest.rust_path.split("::").next()
-    }
-
     /// Returns another type that redacts a field of this name, if this lock has to report that.
     fn find_redactor<'a>(&self, name: &str, all: &'a [Self]) -> Option<&'a Self> {
         let name = comparable(name);
@@ -87,7 +83,7 @@ impl VersionFields {
             return redactors.next();
         }
         // The lock of the other crate reports the field if that crate redacts the name too.
-        let is_reported = redactors.clone().any(|other| other.crate_name() == self.crate_name());
+        let is_reported = redactors.clone().any(|other| crate_name(other.latest) == crate_name(self.latest));
         redactors.find(|other| other.is_own && !is_reported)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value};
 
 use super::{
-    declared::DeclaredVersion,
+    declared::{DeclaredVersion, crate_name},
     decode::upcast,
     file::{LockEntry, LockFile, Origin, RedactionRule},
 };
@@ -65,7 +65,7 @@ pub(super) fn refresh_metadata(
 pub(super) fn origin_of(event: &EventDescriptor, event_type: &str) -> Origin {
     let type_name = event.type_names.last().map(|name| name());
     Origin {
-        crate_name: event.rust_path.split("::").next().unwrap_or_default().to_owned(),
+        crate_name: crate_name(event).to_owned(),
         is_emitted: emitted_structs().any(|(_, emitted)| Some(emitted) == type_name),
         is_local: event.local,
         compatible: (event.compatible_version < event.latest_version).then_some(event.compatible_version),

@@ -16,7 +16,7 @@ use crate::{
     event::{EventDescriptor, emitted_structs},
     schema::lock::{
         baseline::Baseline,
-        declared::type_names,
+        declared::{crate_name, type_names},
         drafts::redo_help,
         error::{conflict_problem, file_problem},
         file::{READERS, escape, list_json_files, read_text, write_text},
@@ -61,10 +61,6 @@ impl Release {
     fn accepted(&self, name: &str) -> u32 {
         self.readers.get(name).map_or(0, |locked| locked.accepted)
     }
-}
-
-fn crate_name(event: &EventDescriptor) -> &'static str {
-    event.rust_path.split("::").next().unwrap_or_default()
 }
 
 fn stored_name(file_stem: &str) -> String {
