@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    error::Error,
     mem,
     sync::{
         Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -10,18 +11,19 @@ use std::{
 };
 
 use chrono::{DateTime, TimeDelta, Utc};
+use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     backoff::RetryPolicy,
-    db::{StoreError, logged_error},
+    db::{StoreError, is_blocked_by_handler, logged_error},
     event::{FOREIGN_PRODUCER, StoredError},
     store::inbox::{
         ParkReason, effects::EffectState, instances::ConsumerState, record::ConsumerProgress, registry::Entry,
     },
-    telemetry::{Health, metrics},
+    telemetry::{Health, chain, metrics},
     transport::Lag,
 };
 
@@ -273,6 +275,15 @@ impl StatusReporter {
     pub(crate) fn record_error(&self, error: &str) {
         let text: String = error.chars().filter(|c| *c != '\0').take(MAX_ERROR_CHARS).collect();
         self.observed().incidents.error = Some((Instant::now(), text));
+    }
+
+    /// Records an error that the caller will retry. Also logs it, unless a handler that blocks `db` is the cause.
+    pub(crate) fn record_retry(&self, db: &DatabaseConnection, error: &dyn Error, message: &str) {
+        let error = chain(error);
+        if !is_blocked_by_handler(db) {
+            tracing::warn!(consumer = &*self.consumer, error, "{message}");
+        }
+        self.record_error(&error);
     }
 
     pub(crate) fn set_lag(&self, lag: Option<&Lag>) {

@@ -41,10 +41,7 @@ use crate::{
         },
         scheduling::{driver::work, jobs::retry_parked, reader::Reader},
     },
-    db::{
-        ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_blocked_by_handler,
-        is_outage, with_deadlines,
-    },
+    db::{ConnectionRef, StoreError, autocommit, copy, failover::reconnect_if_read_only, is_outage, with_deadlines},
     store::{
         inbox::{
             halts::{self, Halt},
@@ -333,12 +330,8 @@ impl<'a> Lifecycle<'a> {
     }
 
     fn report(&self, error: &StoreError) {
-        let consumer = &*self.instance.name;
-        let error = chain(error);
-        if !is_blocked_by_handler(&self.instance.db) {
-            tracing::warn!(consumer, error, "failed to read a log or the consumer's record; retrying");
-        }
-        self.instance.status.record_error(&error);
+        let Instance { db, status, .. } = self.instance;
+        status.record_retry(db, error, "failed to read a log or the consumer's record; retrying");
     }
 
     /// Performs the actions that [`next_step`] requires, and returns the role that follows them.

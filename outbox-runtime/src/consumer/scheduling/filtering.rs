@@ -12,19 +12,19 @@ use crate::{
         history::unlinked,
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{StoreError, is_blocked_by_handler, with_timeout},
+    db::{StoreError, with_timeout},
     event::Envelope,
     store::inbox::{
         record::{Record, Wait},
         registry::Entry,
     },
-    telemetry::{chain, without_logging},
+    telemetry::without_logging,
 };
 
 /// Reads the record. If one of `events` has a handler after all, or waits for a newer release, adds its aggregate
 /// first. An erasure adds none.
 pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> Option<Box<Record>> {
-    let instance @ Instance { name, db, store, status, .. } = processor.instance();
+    let instance @ Instance { db, store, status, .. } = processor.instance();
     let query = async {
         // A release dates its new types before it commits them. A projection that filtered out an event in between
         // would not notice that it needs a rebuild.
@@ -71,11 +71,7 @@ pub(crate) async fn check(processor: &Processor, events: Vec<Arc<Envelope>>) -> 
             None
         }
         Err(error) => {
-            let error = chain(&error);
-            if !is_blocked_by_handler(db) {
-                tracing::warn!(consumer = &**name, error, "failed to read the consumer's record; retrying");
-            }
-            status.record_error(&error);
+            status.record_retry(db, &error, "failed to read the consumer's record; retrying");
             let _ = instance.sleep(FILTER_DELAY).await;
             None
         }

@@ -18,8 +18,8 @@ use crate::{
         base::{status::OutageGuard, types::AggregateKey},
         instance::{retry::UNRESPONSIVE_AFTER, shared::Instance},
     },
-    db::{StoreError, WatchProbe, is_blocked_by_handler, tick},
-    telemetry::{chain, without_logging},
+    db::{StoreError, WatchProbe, tick},
+    telemetry::without_logging,
 };
 
 /// The delay between polls while no retry is scheduled. Other instances and repairs schedule retries without waking
@@ -97,7 +97,7 @@ impl<'a> Poller<'a> {
     }
 
     async fn try_poll(&self, findings: &mut PollFindings<'a>, limit: u32) -> Option<(Vec<AggregateKey>, Duration)> {
-        let Instance { name, quota, status, .. } = self.instance;
+        let Instance { db, quota, status, .. } = self.instance;
         let connection = self.stop.run_until_cancelled(timeout(MAX_QUOTA_WAIT, quota.acquire())).await?;
         findings.starvation = (connection.is_err() && quota.is_crowded_out()).then(|| status.stall_guard());
         let has_backlog = findings.has_backlog;
@@ -116,11 +116,7 @@ impl<'a> Poller<'a> {
         findings.outage = result.is_err().then(|| self.unready_guard());
         findings.has_backlog = result.as_ref().is_ok_and(|(due, _)| !due.is_empty());
         if let Err(error) = &result {
-            let error = chain(error);
-            if !is_blocked_by_handler(&self.instance.db) {
-                tracing::warn!(consumer = &**name, error, "failed to query parked events; retrying");
-            }
-            status.record_error(&error);
+            status.record_retry(db, error, "failed to query parked events; retrying");
         }
         result.ok()
     }

@@ -12,7 +12,6 @@ use crate::{
         base::status::StatusReporter,
         instance::retry::{SOURCE_TIMEOUT, UNRESPONSIVE_AFTER, outage_backoff},
     },
-    db::is_blocked_by_handler,
     telemetry::chain,
     transport::{BoxSource, ConsumerInfo, Incoming, LagFuture, SourceError, Subscription},
 };
@@ -130,11 +129,7 @@ impl<'s> Reader<'s> {
                     self.status.set_source_connected();
                 }
                 Err(SourceError::Unavailable { source }) => {
-                    let error = chain(&*source);
-                    if !is_blocked_by_handler(&self.db) {
-                        tracing::warn!(consumer = self.status.consumer(), error, "source cannot connect; retrying");
-                    }
-                    self.status.record_error(&error);
+                    self.status.record_retry(&self.db, &*source, "source cannot connect; retrying");
                     self.retry_at = Some(Instant::now() + self.delays.next());
                     self.status.set_source_unavailable(true);
                 }
@@ -180,11 +175,7 @@ impl<'s> Reader<'s> {
             };
             match result {
                 Err(SourceError::Unavailable { source }) => {
-                    let error = chain(&*source);
-                    if !is_blocked_by_handler(&self.db) {
-                        tracing::warn!(consumer = self.status.consumer(), error, "source is unavailable; retrying");
-                    }
-                    self.status.record_error(&error);
+                    self.status.record_retry(&self.db, &*source, "source is unavailable; retrying");
                     self.retry_at = Some(Instant::now() + self.delays.next().min(max_delay));
                     self.status.set_source_unavailable(true);
                 }
