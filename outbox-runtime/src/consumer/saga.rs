@@ -578,7 +578,7 @@ impl SagaRunner {
                 Ok(Deadline::Handled) => None,
                 Ok(Deadline::NotDue) => continue,
                 Ok(Deadline::Failed(reason)) => Some(reason),
-                Err(error) if is_temporary(db, &error) => return Err(error),
+                Err(error) if error.is_temporary(db) => return Err(error),
                 Err(error) => Some(StoredError::new(ErrorKind::Database, &chain(&error))),
             };
             // The problem may affect only this instance, which must not stay at the front of the queue.
@@ -748,12 +748,6 @@ impl Deadline {
 
 fn failed(error: impl Into<StoreError>) -> Failure {
     Failure::Handler(Box::new(error.into()))
-}
-
-fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
-    let backend = db.get_database_backend();
-    error.is_closed()
-        || error.database_error().is_some_and(|error| db::is_outage(error) || db::is_transient(backend, error))
 }
 
 /// Returns the headers of a new instance. Its commands keep the tenant, because their handlers must select it.

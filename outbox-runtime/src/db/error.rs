@@ -5,8 +5,9 @@ use std::{error::Error, iter::successors, sync::Arc};
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr, RuntimeErr, SqlxError};
 
 use super::classify::{
-    database_error, is_connection_lost, is_invalid_data, is_permission_denied, is_prepared_statement_conflict,
-    is_raised_by_trigger, is_rolled_back, is_startup_parameter_refused, is_transient, may_lack_producer_id,
+    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied,
+    is_prepared_statement_conflict, is_raised_by_trigger, is_rolled_back, is_startup_parameter_refused, is_transient,
+    may_lack_producer_id,
 };
 use crate::event::{BoxError, chain, excerpt, strip_value};
 
@@ -161,6 +162,12 @@ impl StoreError {
     /// Returns whether the pool was closed, which is permanent.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.database_error(), Some(DbErr::ConnectionAcquire(ConnAcquireErr::ConnectionClosed)))
+    }
+
+    /// Returns whether the cause is a closed pool, an outage or a conflict, and not the statement itself.
+    pub(crate) fn is_temporary(&self, db: &DatabaseConnection) -> bool {
+        let backend = db.get_database_backend();
+        self.is_closed() || self.database_error().is_some_and(|error| is_outage(error) || is_transient(backend, error))
     }
 }
 

@@ -24,7 +24,7 @@ use crate::{
         history::{logs::Logs, pages::PAGE_BYTES},
         instance::shared::Instance,
     },
-    db::{ConnectionRef, FromRow, StoreError, is_outage, is_statement_timeout, is_transient},
+    db::{ConnectionRef, FromRow, StoreError, is_statement_timeout},
     event::{ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, Erased, Payload as _, UNREADABLE_EVENT},
     store::{
         inbox::{
@@ -88,16 +88,9 @@ pub(super) fn into_refusal(
     match result {
         Ok(()) => Ok(None),
         Err(ResetError::Refused(refusal)) => Ok(Some(refusal)),
-        Err(ResetError::Store(error)) if is_temporary(db, &error) => Err(error),
+        Err(ResetError::Store(error)) if error.is_temporary(db) => Err(error),
         Err(ResetError::Store(error)) => Ok(Some(Refusal::Reset(chain(&error)))),
     }
-}
-
-fn is_temporary(db: &DatabaseConnection, error: &StoreError) -> bool {
-    error.is_closed()
-        || error
-            .database_error()
-            .is_some_and(|cause| is_outage(cause) || is_transient(db.get_database_backend(), cause))
 }
 
 /// Schedules the checks of a higher version that stands by.
@@ -178,7 +171,7 @@ pub(super) fn find_at_startup<'a>(
         let result = checks.await;
         match result {
             Err(ResetError::Refused(refusal)) => obstacles.push(refusal),
-            Err(ResetError::Store(error)) if is_temporary(db, &error) => return Err(error),
+            Err(ResetError::Store(error)) if error.is_temporary(db) => return Err(error),
             // The startup has its own check for a missing table.
             _ => {}
         }
