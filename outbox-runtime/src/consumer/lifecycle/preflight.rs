@@ -12,7 +12,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, Value};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -64,14 +64,8 @@ impl From<Refusal> for ResetError {
     }
 }
 
-impl From<StoreError> for ResetError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
-}
-
-impl From<DbErr> for ResetError {
-    fn from(error: DbErr) -> Self {
+impl<E: Into<StoreError>> From<E> for ResetError {
+    fn from(error: E) -> Self {
         Self::Store(error.into())
     }
 }

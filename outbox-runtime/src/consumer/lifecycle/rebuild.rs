@@ -198,7 +198,7 @@ impl Reset<'_> {
         let Instance { name, db, config, quota, status, .. } = self.instance;
         // Several long rebuilds must not take all connections of the pool.
         let _connection = if events.is_some() { Some(quota.acquire().await) } else { None };
-        let tx = Tx::open_without_calls(db, read_committed(db)).await.map_err(StoreError::from)?;
+        let tx = Tx::open_without_calls(db, read_committed(db)).await?;
         tx.refuse_appends();
         let result = without_deadlines(self.apply(&tx, events).boxed()).await;
         let outcomes = match result {
@@ -208,7 +208,7 @@ impl Reset<'_> {
                 return Ok(if let Refilled::Stopped(stop) = result? { Some(stop) } else { None });
             }
         };
-        tx.finish().await.map_err(StoreError::from)?;
+        tx.finish().await?;
         *self.instance.last_failed() = None;
         for mut outcome in outcomes {
             if let Outcome::Applied { info, .. } = &mut outcome {
@@ -278,7 +278,7 @@ impl Reset<'_> {
         elapsed: Duration,
     ) -> Result<(), ResetError> {
         let Instance { name, db, .. } = self.instance;
-        let tx = Tx::open(db, read_committed(db)).await.map_err(StoreError::from)?;
+        let tx = Tx::open(db, read_committed(db)).await?;
         let result = match self.exclude(&tx).await {
             Ok(true) => events.park(self.instance, &tx, self.loaded, failed, elapsed).await,
             other => other,
@@ -287,7 +287,7 @@ impl Reset<'_> {
             tx.abort().await;
             return result.map(drop).map_err(ResetError::Store);
         }
-        tx.finish().await.map_err(StoreError::from)?;
+        tx.finish().await?;
         let event_id = failed.info.event_id;
         *self.instance.last_failed() = Some((event_id, failed.failure.needs_upgrade()));
         tracing::warn!(consumer = &**name, %event_id, "rebuild has failed at an event; keeping the old rows");
