@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{
     consumer::{
         base::types::{AttemptError, key_of},
-        instance::shared::Instance,
+        instance::{retry::Setback, shared::Instance},
     },
     event::Envelope,
     store::outbox::history,
@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// Only the event's predecessors are searched. They were committed before it, so a late commit cannot be missed. The
 /// caller must have no transaction, because a log may share its pool.
-pub(crate) async fn store(instance: &Instance, event: &Envelope) -> Result<(), AttemptError> {
+pub(crate) async fn store(instance: &Instance, event: &Envelope) -> Result<(), Setback<'static>> {
     let Instance { name, db, config, store, status, .. } = instance;
     let context = &event.context;
     let mut first = context.aggregate_sequence;
@@ -32,11 +32,11 @@ pub(crate) async fn store(instance: &Instance, event: &Envelope) -> Result<(), A
                     let error = chain(&error);
                     tracing::warn!(consumer = &**name, error, "failed to find the start of a sequence; retrying");
                     status.record_error(&error);
-                    return Err(AttemptError::Contended(RETRY_DELAY));
+                    return Err(Setback::Blocked(RETRY_DELAY));
                 }
             }
         }
     }
     let _connection = instance.quota.acquire().await;
-    Ok(store.positions.join_once(db, &key_of(event), first).await?)
+    Ok(store.positions.join_once(db, &key_of(event), first).await.map_err(AttemptError::from)?)
 }

@@ -192,30 +192,26 @@ impl Processor {
             Ending::Commit(outcome) => return Ok(outcome),
             Ending::Prepare(preparation) | Ending::Claim(preparation) => preparation,
         };
-        Err(match preparation {
-            Preparation::ReadLog(event) => after_log_read(first_sequence::store(&self.instance, &event).await),
-            Preparation::FindNewer(event) => after_log_read(supersession::read_log(&self.instance, &event).await),
+        match preparation {
+            Preparation::ReadLog(event) => first_sequence::store(&self.instance, &event).await?,
+            Preparation::FindNewer(event) => supersession::read_log(&self.instance, &event).await?,
             Preparation::UnloggedType(event) => {
                 self.instance.store_unlogged_type(&event).await.map_err(AttemptError::Store)?;
-                Setback::Prepared
             }
             Preparation::UnlinkedType(event) => {
                 let _connection = self.instance.quota.acquire().await;
                 unlinked::set_deadline(&self.instance, &event).await.map_err(AttemptError::Store)?;
-                Setback::Prepared
             }
             Preparation::Effects { info, delivery } => match self.run_effects(info, &delivery).await {
-                Ok(completed) => {
-                    *prior = PriorAttempt::EffectsCompleted(completed);
-                    Setback::Prepared
-                }
+                Ok(completed) => *prior = PriorAttempt::EffectsCompleted(completed),
                 Err(AttemptError::Failed(failed)) => {
                     let connection = retry.acquire_connection().await;
-                    self.classify_failure(failed, prior, connection).await
+                    return Err(self.classify_failure(failed, prior, connection).await);
                 }
-                Err(error) => error.into(),
+                Err(error) => return Err(error.into()),
             },
-        })
+        }
+        Err(Setback::Prepared)
     }
 
     /// Distinguishes the rejection of an erased aggregate's event from other failures.
@@ -663,14 +659,6 @@ fn unlinked_type(event_type: &str) -> Failure {
 /// A command has its own ID in the header that links its replies to it.
 fn is_saga_command(event: &Envelope) -> bool {
     reply_to(&event.context.headers) == Some(event.context.event_id)
-}
-
-fn after_log_read<'a>(result: Result<(), AttemptError>) -> Setback<'a> {
-    match result {
-        Ok(()) => Setback::Prepared,
-        Err(AttemptError::Contended(delay)) => Setback::Blocked(delay),
-        Err(error) => error.into(),
-    }
 }
 
 /// Probes the connection after a handler error, which is opaque and may have been caused by an outage.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::{
     consumer::{
         base::types::{AttemptError, key_of},
-        instance::shared::Instance,
+        instance::{retry::Setback, shared::Instance},
     },
     db::Tx,
     event::Envelope,
@@ -69,14 +69,14 @@ pub(super) async fn decide(
 
 /// Finds the newest occurrence of the event's schedule. The caller must have no transaction, because the log may share
 /// its pool.
-pub(super) async fn read_log(instance: &Instance, event: &Envelope) -> Result<(), AttemptError> {
+pub(super) async fn read_log(instance: &Instance, event: &Envelope) -> Result<(), Setback<'static>> {
     let Some(log) = instance.feed.get() else { return Ok(()) };
     let found = newest_occurrence(log, &event.context).await.map_err(|error| {
         // The outage of a feed in another database must not count as one of the inbox.
         let error = chain(&error);
         tracing::warn!(consumer = &*instance.name, error, "failed to look for a newer occurrence; retrying");
         instance.status.record_error(&error);
-        AttemptError::Contended(RETRY_DELAY)
+        Setback::Blocked(RETRY_DELAY)
     })?;
     instance.newest_occurrences().insert(schedule_of(event), found.unwrap_or(event.context.aggregate_sequence));
     Ok(())
