@@ -138,7 +138,7 @@ impl Processor {
         &self.instance
     }
 
-    pub(super) fn handlers(&self) -> &Handlers {
+    pub(crate) fn handlers(&self) -> &Handlers {
         &self.handlers
     }
 
@@ -150,10 +150,6 @@ impl Processor {
         &self.watchdog
     }
 
-    pub(crate) fn is_too_new(&self, event: &Envelope) -> bool {
-        self.handlers.is_too_new(event)
-    }
-
     pub(crate) fn custom_reset(&self) -> Option<&ResetFn> {
         self.handlers.reset.as_ref()
     }
@@ -162,15 +158,6 @@ impl Processor {
     pub(crate) fn sender(&self, record: &Record) -> Option<Sender> {
         let index = self.handlers.index.clone()?;
         Some(Sender::new(index, Arc::clone(&self.instance), Arc::clone(&self.watchdog), record.clone()))
-    }
-
-    #[cfg(feature = "testing")]
-    pub(crate) fn index(&self) -> Option<Arc<dyn super::index::AnyIndex>> {
-        self.handlers.index.clone()
-    }
-
-    pub(crate) fn has_effects(&self) -> bool {
-        self.handlers.has_effects()
     }
 
     /// Runs one transaction for `item`. If that needs work outside a transaction first, does that work instead.
@@ -293,7 +280,7 @@ impl Processor {
             Err(error) => Err(error),
         };
         if matches!((item, &result), (WorkItem::Parked(_), Ok(Ending::Commit(_))))
-            && self.has_effects()
+            && self.handlers.has_effects()
             && let Err(error) = inbox.release_retry(prior).await
         {
             result = Err(error.into());

@@ -390,7 +390,7 @@ async fn check_event_versions(
             for row in page.rows {
                 unread.remove(&row.event_id);
                 let mut event = row.into_envelope();
-                if processor.is_too_new(&event) {
+                if processor.handlers().is_too_new(&event) {
                     return Err(ResetError::Refused(Refusal::NewerVersion(format!(
                         "this release cannot read event {}, which has version {} of `{}`; deploy a release that can",
                         event.context.event_id, event.schema_version, event.event_type
@@ -398,7 +398,7 @@ async fn check_event_versions(
                 }
                 // Each event of a version that is only compatible is checked, because any can have a new variant.
                 event.context.headers.remove(COMPATIBLE_VERSION_HEADER);
-                if !processor.is_too_new(&event) {
+                if !processor.handlers().is_too_new(&event) {
                     known_versions.push((event.event_type, i32::from(event.schema_version)));
                 }
             }

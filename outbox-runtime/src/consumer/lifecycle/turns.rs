@@ -234,7 +234,7 @@ impl<'a> Lifecycle<'a> {
     pub(crate) fn start(&mut self, feed: Option<DatabaseConnection>) -> BoxFuture<'_, Result<Entry, Abort>> {
         Box::pin(async move {
             let instance = self.instance;
-            let has_effects = self.processor.has_effects();
+            let has_effects = self.processor.handlers().has_effects();
             self.findings.inbox_id = startup::check(instance).await?;
             if feed.is_none()
                 && let Err(error) = copy::check_transport(true)

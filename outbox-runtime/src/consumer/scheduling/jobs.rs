@@ -51,7 +51,7 @@ impl JobContext {
     pub(crate) fn new(processor: &Arc<Processor>) -> Arc<Self> {
         let instance @ Instance { config, memory, calls, .. } = processor.instance();
         // External calls use no connection.
-        let slots = if processor.has_effects() { config.max_concurrency() } else { instance.parallelism() };
+        let slots = if processor.handlers().has_effects() { config.max_concurrency() } else { instance.parallelism() };
         let resources = Resources {
             permits: Arc::new(Permits::new(config.max_concurrency())),
             throttle: Arc::new(Throttle::new(config, slots)),

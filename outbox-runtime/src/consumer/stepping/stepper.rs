@@ -127,7 +127,7 @@ impl Stepper {
     }
 
     pub(crate) fn index(&self) -> Option<Arc<dyn AnyIndex>> {
-        self.processor.index()
+        self.processor.handlers().index.clone()
     }
 
     pub(crate) fn mode(&self) -> Mode {
