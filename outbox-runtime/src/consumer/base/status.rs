@@ -221,7 +221,7 @@ struct Observed {
 }
 
 /// Publishes a consumer's status and emits the corresponding metrics and log events.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct StatusReporter {
     consumer: Arc<str>,
     /// The `database` label of metrics, which is queried at startup.
@@ -236,15 +236,7 @@ pub(crate) struct StatusReporter {
 
 impl StatusReporter {
     pub(crate) fn new(consumer: Arc<str>) -> Self {
-        let status = watch::Sender::new(ConsumerStatus::default());
-        Self {
-            consumer,
-            database: Arc::default(),
-            status,
-            outages: Arc::default(),
-            stalls: Arc::default(),
-            observed: Arc::default(),
-        }
+        Self { consumer, ..Self::default() }
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
@@ -353,13 +345,10 @@ impl StatusReporter {
         self.status.borrow().paused
     }
 
-    /// Returns whether this changed the status.
-    pub(crate) fn set_paused(&self, paused: bool) -> bool {
-        let is_changed = self.status.send_if_modified(|status| mem::replace(&mut status.paused, paused) != paused);
-        if is_changed {
+    pub(crate) fn set_paused(&self, paused: bool) {
+        if self.status.send_if_modified(|status| mem::replace(&mut status.paused, paused) != paused) {
             tracing::info!(consumer = &*self.consumer, paused, "consumer was paused or resumed");
         }
-        is_changed
     }
 
     fn observed(&self) -> MutexGuard<'_, Observed> {
