@@ -50,21 +50,7 @@ impl Saga {
     /// none of its start events or none of its steps, fails to start. Only one consumer can run a saga that
     /// [waits for outside events](SagaBuilder::wait_for).
     pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str) -> SagaBuilder<S, K> {
-        let mut definition = Definition {
-            name,
-            retention: None,
-            buffer_timeout: Duration::from_hours(24),
-            steps: Vec::new(),
-            unused_rules: Vec::new(),
-            subscriptions: Vec::new(),
-            on_completed: None,
-            on_compensated: None,
-            external_steps: Vec::new(),
-            #[cfg(feature = "testing")]
-            readers: Vec::new(),
-            #[cfg(feature = "schema-lock")]
-            emitted_structs: Vec::new(),
-        };
+        let mut definition = Definition { name, buffer_timeout: Duration::from_hours(24), ..Definition::default() };
         S::external_steps(&mut definition.external_steps);
         SagaBuilder { definition, error: None, types: PhantomData }
     }

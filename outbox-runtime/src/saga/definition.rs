@@ -153,6 +153,7 @@ pub(super) struct Subscription {
     pub(super) trigger: Trigger,
 }
 
+#[derive(Default)]
 pub(super) struct Definition {
     pub(super) name: &'static str,
     pub(super) retention: Option<Duration>,
