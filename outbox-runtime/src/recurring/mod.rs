@@ -5,6 +5,6 @@
 mod runner;
 mod schedule;
 
-pub(crate) use runner::{Declaration, Runner, StartError};
+pub(crate) use runner::{Declaration, Failure, Runner};
 pub(crate) use schedule::Schedule;
 pub use schedule::{Missed, Recurring};

@@ -85,13 +85,8 @@ impl Declaration {
     }
 }
 
-/// Why a recurring event could not start.
-pub(crate) enum StartError {
-    Invalid(String),
-    Store(StoreError),
-}
-
-enum Failure {
+/// Why a recurring event could not start or fire.
+pub(crate) enum Failure {
     /// The application's schedule or event is at fault.
     Declaration(String),
     Store(StoreError),
@@ -131,14 +126,15 @@ pub(crate) struct Runner {
 
 impl Runner {
     /// Checks the declaration and stores its next occurrence. Appends nothing.
-    pub(crate) async fn start(declaration: Declaration) -> Result<Self, StartError> {
-        check_outbox(&declaration.db).await.map_err(StartError::Store)?;
-        let started_at = verify::now(&declaration.db).await.map_err(StartError::Store)?;
+    pub(crate) async fn start(declaration: Declaration) -> Result<Self, Failure> {
+        check_outbox(&declaration.db).await?;
+        let started_at = verify::now(&declaration.db).await?;
         let example = declaration.validate(started_at).await;
         let name = declaration.name.clone();
-        let example = example.map_err(|problem| StartError::Invalid(format!("recurring event `{name}`: {problem}")))?;
+        let example =
+            example.map_err(|problem| Failure::Declaration(format!("recurring event `{name}`: {problem}")))?;
         let runner = Self { declaration, timer: RecurringTimer::new(name, example), started_at };
-        runner.store_next().await.map_err(StartError::Store)?;
+        runner.store_next().await?;
         Ok(runner)
     }
 

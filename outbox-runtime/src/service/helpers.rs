@@ -13,7 +13,7 @@ use super::{
 use crate::{
     admin::periodic::{self, VerifyTarget},
     db::{Dialect, WatchProbe},
-    recurring::{Declaration, Runner, StartError},
+    recurring::{Declaration, Failure, Runner},
     retention::{CleanupConfig, responses},
     store::{
         migrations::{check_outbox, pin_schemas},
@@ -49,8 +49,8 @@ pub(super) async fn start_timers(db: DatabaseConnection, cleanup: CleanupConfig)
 
 pub(crate) async fn start_runner(declaration: Declaration) -> Result<Runner, ServiceError> {
     Runner::start(declaration).await.map_err(|error| match error {
-        StartError::Invalid(problem) => ServiceError::InvalidConfig(problem),
-        StartError::Store(error) => error.into(),
+        Failure::Declaration(problem) => ServiceError::InvalidConfig(problem),
+        Failure::Store(error) => error.into(),
     })
 }
 
