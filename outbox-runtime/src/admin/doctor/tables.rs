@@ -31,36 +31,27 @@ const PERMANENT_TABLES: [&str; 7] = [
 pub(super) fn describe_tables(schema: Schema, checked: Result<(), StoreError>) -> Result<Option<Finding>, StoreError> {
     let name = schema.name();
     let migrate = "run `outbox migrate` with this version of the library";
-    Ok(Some(match StoreError::unless_denied(checked) {
+    let (found, remedy) = match StoreError::unless_denied(checked) {
         Ok(Some(())) => return Ok(None),
         Ok(None) => {
             let found = format!("this role cannot read the {name} schema revision");
-            finding("tables", Severity::Note, found, "use a role with the privileges of `outbox_operator`")
+            let remedy = "use a role with the privileges of `outbox_operator`";
+            return Ok(Some(finding("tables", Severity::Note, found, remedy)));
         }
-        Err(StoreError::Setting { .. }) => finding(
-            "tables",
-            Severity::Problem,
-            format!("the {name} schema revision cannot be checked"),
-            "fix the settings",
-        ),
-        Err(StoreError::NotMigrated) => finding(
-            "tables",
-            Severity::Problem,
-            format!("the {name} migration has not run or has not finished"),
-            migrate,
-        ),
+        Err(StoreError::Setting { .. }) => {
+            (format!("the {name} schema revision cannot be checked"), "fix the settings")
+        }
+        Err(StoreError::NotMigrated) => (format!("the {name} migration has not run or has not finished"), migrate),
         Err(ref error @ StoreError::SchemaVersion { found, expected, .. }) => {
             let remedy = if found < expected { migrate } else { "upgrade to the release that migrated this database" };
-            finding("tables", Severity::Problem, error.to_string(), remedy)
+            (error.to_string(), remedy)
         }
-        Err(StoreError::Tables { problem, .. }) => finding(
-            "tables",
-            Severity::Problem,
-            format!("the {name} tables do not match this build: {problem}"),
-            migrate,
-        ),
+        Err(StoreError::Tables { problem, .. }) => {
+            (format!("the {name} tables do not match this build: {problem}"), migrate)
+        }
         Err(error) => return Err(error),
-    }))
+    };
+    Ok(Some(finding("tables", Severity::Problem, found, remedy)))
 }
 
 pub(super) async fn check_indexes(db: &DatabaseConnection, schemas: &[Schema]) -> Vec<Finding> {
