@@ -3,41 +3,17 @@
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
+pub use crate::store::outbox::timers::{find, list};
 use crate::{
     admin::{error::AdminError, repair::Audit},
-    db::StoreError,
     notify::signal,
-    store::outbox::timers::{self, Intervention, Timer},
+    store::outbox::timers::{self, Intervention},
 };
-
-/// Returns up to `limit` timers in the order of their next attempt to fire.
-///
-/// `aggregate_id` selects the timers of aggregates with that ID, and `tenant` those of one
-/// [tenant](crate::aggregate::with_tenant). Either search can read the whole table.
-///
-/// # Errors
-/// Returns [`StoreError`] if the query fails.
-pub async fn list(
-    db: &DatabaseConnection,
-    aggregate_id: Option<&str>,
-    tenant: Option<&str>,
-    limit: u32,
-) -> Result<Vec<Timer>, StoreError> {
-    timers::list(db, aggregate_id, tenant, limit).await
-}
-
-/// Returns a timer, or `None` if it has fired, was cancelled or was scheduled again.
-///
-/// # Errors
-/// Returns [`StoreError`] if the query fails.
-pub async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
-    timers::find(db, timer_id).await
-}
 
 /// Deletes a timer and adds an audit entry, atomically. Its event is never appended.
 ///
-/// For a [recurring](Timer::is_recurring) timer, this discards the missed occurrences. A service that still declares
-/// the schedule restarts it from the current time, which can store the same occurrence again.
+/// For a [recurring](timers::Timer::is_recurring) timer, this discards the missed occurrences. A service that still
+/// declares the schedule restarts it from the current time, which can store the same occurrence again.
 ///
 /// # Errors
 /// Returns [`AdminError::NotFound`], [`AdminError::Invalid`] or [`AdminError::Store`].
@@ -47,8 +23,9 @@ pub async fn cancel(db: &DatabaseConnection, timer_id: Uuid, audit: Audit<'_>) -
 
 /// Makes a timer due now and adds an audit entry, atomically. A running relay appends its event within a few seconds.
 ///
-/// A [recurring](Timer::is_recurring) timer keeps its due time. Unless it is already due or failing, its service
-/// appends an additional occurrence with the current time. Nothing is appended while no running service declares it.
+/// A [recurring](timers::Timer::is_recurring) timer keeps its due time. Unless it is already due or failing, its
+/// service appends an additional occurrence with the current time. Nothing is appended while no running service
+/// declares it.
 ///
 /// # Errors
 /// Fails like [`cancel`].

@@ -271,8 +271,14 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
     Ok(timers)
 }
 
-/// Returns the next timers to fire.
-pub(crate) async fn list(
+/// Returns up to `limit` timers in the order of their next attempt to fire.
+///
+/// `aggregate_id` selects the timers of aggregates with that ID, and `tenant` those of one
+/// [tenant](crate::aggregate::with_tenant). Either search can read the whole table.
+///
+/// # Errors
+/// Returns [`StoreError`] if the query fails.
+pub async fn list(
     db: &DatabaseConnection,
     aggregate_id: Option<&str>,
     tenant: Option<&str>,
@@ -287,7 +293,11 @@ pub(crate) async fn list(
     autocommit::fetch_all(db, &dialect.statement(sql, params.0)).await
 }
 
-pub(crate) async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
+/// Returns a timer, or `None` if it has fired, was cancelled or was scheduled again.
+///
+/// # Errors
+/// Returns [`StoreError`] if the query fails.
+pub async fn find(db: &DatabaseConnection, timer_id: Uuid) -> Result<Option<Timer>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!("{SELECT}, last_error FROM outbox_timers WHERE timer_id = $1");
     autocommit::fetch_optional(db, &dialect.statement(sql, [dialect.uuid(timer_id)])).await
