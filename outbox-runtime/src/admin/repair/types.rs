@@ -4,6 +4,8 @@
 //! outdated form changes nothing, and no table needs a version column. `retry_all` writes one entry for all events and
 //! does not change their revisions.
 
+#[cfg(feature = "_schemas")]
+use schemars::generate::Contract;
 use sea_orm::DatabaseConnection;
 use serde_json::Value;
 use uuid::Uuid;
@@ -155,7 +157,7 @@ impl Replacement {
     /// default context.
     ///
     /// With the `catalogue` or `schema-lock` feature, the repair also refuses a field that neither the event's struct nor
-    /// the stored payload has.
+    /// the stored payload has. A `#[serde(alias)]` does not count, because other readers may not know it.
     ///
     /// # Errors
     /// Returns [`AdminError::Invalid`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
@@ -165,8 +167,13 @@ impl Replacement {
             #[cfg(feature = "_schemas")]
             Ok(()) => {
                 let structs = EventDescriptor::all().filter(|known| known.matches_type(event_type));
-                let schemas = structs.filter_map(|known| known.schemas().find(|(number, _)| *number == version));
-                Ok(replacement.with_schemas(&schemas.map(|(_, schema)| schema.to_value()).collect::<Vec<_>>()))
+                let schemas: Vec<_> = structs
+                    .filter_map(|known| known.schemas.get(usize::from(version.checked_sub(known.oldest_version)?)))
+                    .flat_map(|schema| {
+                        [schema(Contract::Serialize).to_value(), schema(Contract::Deserialize).to_value()]
+                    })
+                    .collect();
+                Ok(replacement.with_schemas(&schemas))
             }
             #[cfg(not(feature = "_schemas"))]
             Ok(()) => Ok(replacement),
@@ -215,8 +222,8 @@ impl Replacement {
             |pointer: &str| stored.schema_version >= self.version && stored.payload.pointer(pointer).is_some();
         let Some(pointer) = self.undeclared.iter().find(|pointer| !is_copied(pointer)) else { return Ok(()) };
         Err(AdminError::Invalid(format!(
-            "replacement field `{field}` does not exist in version {version} of `{event_type}`; correct its name or \
-             remove it",
+            "replacement field `{field}` does not exist in version {version} of `{event_type}`; use the name \
+             under which the field is stored, not an alias, or remove it",
             field = excerpt(pointer.trim_start_matches('/')),
             version = self.version,
             event_type = excerpt(&self.event_type)

@@ -410,3 +410,45 @@ async fn command_line_counts_parked_events_and_explains_redacted_errors_and_wait
         assert!(output.stdout.contains(expected), "{command}: {output:?}");
     }
 }
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Drawer {
+    #[serde(alias = "amount")]
+    pub cents: i64,
+    #[serde(default, skip_serializing)]
+    pub is_checked: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "drawer.counted", version = 1)]
+pub struct DrawerCounted {
+    pub drawer: Drawer,
+}
+
+#[tokio::test]
+async fn replacement_may_have_a_field_that_is_only_read_but_no_alias() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").on(async |event: DrawerCounted, _: Delivery, _: &Tx| {
+            anyhow::ensure!(event.drawer.is_checked, permanent("not checked"));
+            Ok(())
+        });
+    let (broker, source) = Broker::new();
+    let status = consumer.status();
+    let mut billing = Billing { broker, status, task: tokio::spawn(consumer.run(source)) };
+    let mut event = event_of("drawer.counted", 1, "a", 1);
+    event.payload = json!({ "drawer": { "cents": 1 } });
+    billing.broker.settle(&event).await;
+    until(&mut billing.status, |status| status.quarantined == 1).await;
+    let site = Site::start(&db.conn).await;
+    let id = event.context.event_id.to_string();
+    let replace = async |payload: String| {
+        let fields = [("action", "replace"), ("reason", "typo"), ("confirm", "true"), ("payload", payload.as_str())];
+        Page::fetch(site.repair("admin", "billing", &id, &fields).await).await
+    };
+    let page = replace(json!({ "drawer": { "amount": 1 } }).to_string()).await;
+    assert_rejected(&page, "payload", "<code>drawer/amount</code>");
+    page.assert(422, "not an alias");
+    replace(json!({ "drawer": { "cents": 1, "is_checked": true } }).to_string()).await.assert(303, "");
+    until(&mut billing.status, |status| status.applied == 1).await;
+}
