@@ -110,7 +110,8 @@ pub struct ConsumerReplacement {
 }
 
 impl ConsumerReplacement {
-    /// Returns the consumer's latest replacement of the event. Removing a consumer clears its replacements.
+    /// Returns the consumer's latest replacement of the event, unless the event has been skipped or discarded since.
+    /// Removing a consumer clears its replacements.
     pub(crate) async fn latest(
         db: &DatabaseConnection,
         consumer: &str,
@@ -118,9 +119,11 @@ impl ConsumerReplacement {
     ) -> Result<Option<Self>, StoreError> {
         let scope = ConsumerScope::new(db, consumer)?;
         let sql = format!(
-            "SELECT consumer_name, actor, reason, repaired_at, {} AS envelope FROM outbox_consumer_repairs
-             WHERE consumer_name = $1 AND event_id = $2 AND kind = 'replace' AND replacement IS NOT NULL
-             ORDER BY repaired_at DESC, repair_id DESC LIMIT 1",
+            "SELECT consumer_name, actor, reason, repaired_at, {} AS envelope
+             FROM (SELECT consumer_name, kind, actor, reason, repaired_at, replacement FROM outbox_consumer_repairs
+                   WHERE consumer_name = $1 AND event_id = $2 AND kind IN ('replace', 'skip', 'discard')
+                   ORDER BY repaired_at DESC, repair_id DESC LIMIT 1) latest
+             WHERE kind = 'replace' AND replacement IS NOT NULL",
             preview::as_text(scope.dialect(), "replacement")
         );
         autocommit::fetch_optional(db, &scope.event_statement(sql, event_id, [])).await

@@ -100,3 +100,19 @@ async fn reason_that_resembles_an_error_is_shown_whole(db: TestDb) {
     let shown = outbox_ok(&db, &["events", "show", &logged]).await;
     assert!(shown.stdout.contains(REASON), "{shown:?}");
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn replacement_is_no_longer_shown_after_a_skip(db: TestDb) {
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    let id = billing.poison("a").await;
+    outbox_test_support::consumer::until_health(&db, |_| true).await;
+    let payload = json!({ "cents": -2, "number": "", "note": "" }).to_string();
+    let fields = [("action", "replace"), ("reason", "typo"), ("confirm", "true"), ("payload", payload.as_str())];
+    Page::fetch(site.repair("admin", "billing", &id, &fields).await).await.assert(303, "");
+    until(&mut billing.status, |status| status.quarantined == 2).await;
+    let replacements = async || admin::unstable::events::replacements(&db.conn, id.parse().unwrap()).await.unwrap();
+    assert_eq!(replacements().await.len(), 1);
+    Page::fetch(site.repair("admin", "billing", &id, &SKIP).await).await.assert(303, "");
+    assert_eq!(replacements().await.len(), 0);
+}
