@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{
         AdminError, Schema,
         repair::Target,
-        unstable::{redacted_error, spelling, timers},
+        unstable::{StoredError, redacted_error, spelling, timers},
     },
     aggregate::Timer,
 };
@@ -20,14 +20,18 @@ use uuid::Uuid;
 use super::{
     html::{PAGE_SIZE, empty, message, table, time, url},
     page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
 };
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Search {
     aggregate_id: Option<String>,
+    #[serde(default)]
+    reveal: bool,
 }
 
 pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
+    let visibility = Visibility::new(&context, search.reveal, "errors of timers")?;
     let aggregate_id = search.aggregate_id.as_deref().filter(|id| !id.is_empty());
     let has_outbox = context.has(Schema::Outbox).await?;
     let found = if has_outbox { timers::list(&context.db, aggregate_id, None, PAGE_SIZE).await? } else { Vec::new() };
@@ -40,13 +44,21 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
         }
         @for hint in &hints { p.notice.warning role="status" { (message(hint)) } }
         @if found.is_empty() { (empty("No timers", "A timer appears here until it fires or is cancelled.")) }
-        @else { (timer_table(&found)) }
+        @else { (timer_table(&context, &found, visibility)) }
         @if found.len() == PAGE_SIZE as usize { p.muted { "Only the next " (PAGE_SIZE) " timers are shown." } }
     };
     Ok(context.page("timers", "Timers", &body))
 }
 
-fn timer_table(timers: &[Timer]) -> Markup {
+fn timer_error(context: &Context, event_type: &str, error: &str, visibility: Visibility) -> Markup {
+    if context.access.may_reveal() {
+        payload::event_error(context, event_type, &StoredError::without_kind(error), visibility)
+    } else {
+        message(&redacted_error(Some(event_type), error))
+    }
+}
+
+fn timer_table(context: &Context, timers: &[Timer], visibility: Visibility) -> Markup {
     let rows = html! {
         @for timer in timers {
             tr {
@@ -57,7 +69,7 @@ fn timer_table(timers: &[Timer]) -> Markup {
                 td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " of tenant " (tenant) } }
                 td { (timer.event_type) }
                 td { (time(timer.due_at)) }
-                td { @if let Some(error) = &timer.error { (message(&redacted_error(Some(&timer.event_type), error))) } }
+                td { @if let Some(error) = &timer.error { (timer_error(context, &timer.event_type, error, visibility)) } }
             }
         }
     };
@@ -67,12 +79,15 @@ fn timer_table(timers: &[Timer]) -> Markup {
 #[derive(Debug, Deserialize)]
 pub(super) struct Selection {
     id: Uuid,
+    #[serde(default)]
+    reveal: bool,
 }
 
 pub(super) async fn show(
     Extension(context): Extension<Context>,
-    Query(Selection { id }): Query<Selection>,
+    Query(Selection { id, reveal }): Query<Selection>,
 ) -> PageResult {
+    let visibility = Visibility::new(&context, reveal, format_args!("timer {id}"))?;
     context.require(Target::Outbox).await?;
     let timer = timers::find(&context.db, id)
         .await?
@@ -96,7 +111,7 @@ pub(super) async fn show(
         }
     };
     let body = html! {
-        (timer_table(&[timer]))
+        (timer_table(&context, &[timer], visibility))
         @if context.access.may_repair() {
             div.columns {
                 (form("fire", "Fire now", firing))
@@ -131,7 +146,7 @@ pub(super) async fn change(Extension(context): Extension<Context>, Form(form): F
         Action::Fire => "fire",
     };
     let context = context.reject(error, url("timer", &[("id", &form.id.to_string())]), action)?;
-    show(Extension(context), Query(Selection { id: form.id })).await
+    show(Extension(context), Query(Selection { id: form.id, reveal: false })).await
 }
 
 async fn apply(context: &Context, form: &ChangeForm) -> Result<(), PageError> {

@@ -12,7 +12,7 @@ use outbox_test_support::{
     test_service::{HOUR, service},
 };
 
-use super::{Page, Site, audit_log};
+use super::{Page, SECRET, Site, audit_log};
 use crate::cli::timers::save_timer;
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -74,4 +74,23 @@ async fn recurring_timer_is_labelled_and_explains_its_actions(db: TestDb) {
     let site = Site::start(&db.conn).await;
     site.get("reader", "timers").await.assert(200, "(recurring)");
     site.get("operator", &format!("timer?id={id}")).await.assert(200, "extra occurrence");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn redacted_error_of_a_timer_has_a_link_that_reveals_it(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let (_, id) = save_timer(&db, "renewal", 365).await;
+    db.run(&format!("UPDATE outbox_timers SET event_type = 'card.charged', last_error = 'invalid {SECRET}'")).await;
+    let site = Site::start(&db.conn).await;
+    for (path, separator) in [("timers".to_owned(), '?'), (format!("timer?id={id}"), '&')] {
+        for user in ["reader", "admin"] {
+            let page = site.get(user, &path).await;
+            page.assert(200, "[redacted: ");
+            assert!(!page.body.contains(SECRET), "{page:?}");
+            assert_eq!(page.body.contains("reveal=true\">Reveal the error"), user == "admin", "{page:?}");
+        }
+        let revealed = format!("{path}{separator}reveal=true");
+        site.get("admin", &revealed).await.assert(200, SECRET);
+        site.get("reader", &revealed).await.assert(403, "");
+    }
 }
