@@ -201,7 +201,7 @@ pub(super) async fn list(
 
 /// Describes for whom a group waits, if it has repaired events that were not attempted yet.
 async fn find_wait(context: &Context, consumer: &str, group: &Group) -> Result<Option<&'static str>, PageError> {
-    if !matches!(group.reason, Reason::Failing | Reason::Gap) {
+    if !matches!(group.reason, Reason::Failing | Reason::Unavailable | Reason::NewerVersion | Reason::Gap) {
         return Ok(None);
     }
     let mut filter = RepairFilter::default();

@@ -254,7 +254,7 @@ async fn render(
     };
     let title = if event.event_type.is_empty() { "Unreadable event" } else { event.event_type.as_str() };
     // Each refresh of a revealed page would reveal new errors.
-    let is_followed = outcome.is_some() && visibility == Visibility::Redacted && event.reason != Reason::Quarantined;
+    let is_followed = outcome.is_some() && visibility == Visibility::Redacted && event.will_retry;
     Ok(context.refreshing_page(SECTION, title, is_followed.then_some(FOLLOW_SECONDS), &body))
 }
 

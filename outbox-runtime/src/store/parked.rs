@@ -52,7 +52,8 @@ pub(crate) async fn list(
     };
     let columns = format!(
         "event_id, substr(aggregate_id, 1, 255) AS aggregate_id, aggregate_sequence, reason, attempt_count, since,
-         COALESCE(event_type, '') AS type_name, substr(last_error, 1, {}) AS last_error, {own}, {} AS revision",
+         COALESCE(event_type, '') AS type_name, substr(last_error, 1, {}) AS last_error, {own}, {} AS revision,
+         retry_at IS NOT NULL AS will_retry, (retry_at IS NOT NULL AND retry_at <= changed_at) AS was_made_due",
         StoredError::MAX_STORED_CHARS,
         selection.revision()
     );

@@ -112,6 +112,11 @@ pub struct ParkedEvent {
     /// The number of earlier repairs of this event, excluding [`retry_all`](crate::admin::repair::retry_all). See
     /// [`expect_revision`](crate::admin::repair::EventRepair::expect_revision).
     pub revision: i64,
+    /// Whether another attempt is scheduled.
+    #[doc(hidden)]
+    pub will_retry: bool,
+    /// Whether a consumer's event was made due at once, as a repair does, instead of after a delay.
+    pub(crate) was_made_due: bool,
 }
 
 impl ParkedEvent {

@@ -44,7 +44,8 @@ impl ParkedSelection<'_> {
             "(SELECT h.event_id, h.sequence_name, COALESCE(e.aggregate_type, h.sequence_name) AS aggregate_type,
                 COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id, h.aggregate_sequence, e.event_type,
                 CASE WHEN r.event_id IS NULL THEN 'rejected' ELSE 'replacement_rejected' END AS reason,
-                h.attempt_count, h.last_error, h.error_group, h.since, h.changed_at, h.sequence_id
+                h.attempt_count, h.last_error, h.error_group, h.since, h.changed_at, h.sequence_id,
+                CASE WHEN h.state = 'retrying' THEN h.retry_at END AS retry_at
               FROM outbox_holds h
               LEFT JOIN outbox_events e ON e.event_id = h.event_id
               LEFT JOIN outbox_repairs r ON r.event_id = h.event_id

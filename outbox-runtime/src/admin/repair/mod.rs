@@ -116,7 +116,8 @@ pub async fn find(
 #[doc(hidden)]
 pub fn is_under_way(event: &ParkedEvent) -> bool {
     match event.reason {
-        Reason::Failing => event.attempts == 0,
+        Reason::Failing => event.attempts == 0 || event.was_made_due,
+        Reason::Unavailable | Reason::NewerVersion => event.was_made_due,
         Reason::Gap => event.missing_events() == 0,
         // A relay counts no attempts while the broker is unavailable.
         Reason::Rejected | Reason::ReplacementRejected => event.attempts == 0 && event.revision > 0,

@@ -510,7 +510,8 @@ impl ParkedEvents {
         filter: &str,
         values: Vec<Value>,
     ) -> Result<u64, StoreError> {
-        let now = self.scope.dialect().now();
+        // The tools recognize a waiting retry by its equal timestamps.
+        let now = self.scope.dialect().stable_now();
         let set = format!(
             "SET retry_at = {now}, changed_at = {now},
                attempt_count = CASE reason WHEN 'quarantined' THEN 0 ELSE attempt_count END,

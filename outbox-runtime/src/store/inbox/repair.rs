@@ -313,7 +313,8 @@ impl ParkedRepair {
     }
 
     async fn make_due(self) -> Result<(), StoreError> {
-        let now = self.scope.dialect().now();
+        // The tools recognize a waiting retry by its equal timestamps.
+        let now = self.scope.dialect().stable_now();
         let sql = format!(
             "UPDATE outbox_consumer_parked SET attempt_count = 0, retry_at = {now}, changed_at = {now},
                reason = CASE WHEN reason = 'quarantined' THEN 'failing' ELSE reason END

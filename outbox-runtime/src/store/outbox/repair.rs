@@ -51,7 +51,7 @@ pub(crate) async fn find_corrupt(db: &DatabaseConnection, event_id: Uuid) -> Res
     let sql = format!(
         "SELECT event_id, {TRACKED_TYPE} AS tracked_type, aggregate_id, sequence_id, aggregate_sequence,
            event_type AS type_name, 'rejected' AS reason, recorded_at AS since, NULL AS last_error,
-           0 AS attempt_count, NULL AS last_applied_sequence,
+           0 AS attempt_count, NULL AS last_applied_sequence, FALSE AS will_retry, FALSE AS was_made_due,
            (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
          FROM outbox_events WHERE event_id = $1"
     );

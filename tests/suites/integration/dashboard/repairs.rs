@@ -452,3 +452,25 @@ async fn replacement_may_have_a_field_that_is_only_read_but_no_alias() {
     replace(json!({ "drawer": { "cents": 1, "is_checked": true } }).to_string()).await.assert(303, "");
     until(&mut billing.status, |status| status.applied == 1).await;
 }
+
+#[databases(sqlite, postgres, mariadb)]
+async fn waiting_retry_is_under_way_although_it_keeps_its_cause(db: TestDb) {
+    let site = Site::start(&db.conn).await;
+    let mut billing = Billing::start(&db);
+    billing.poison("a").await;
+    billing.poison("b").await;
+    billing.stop().await;
+    for reason in ["unavailable", "newer_version", "failing"] {
+        // From the second round on, the events are due as if their delay had passed, which is no repair.
+        let set = format!("reason = '{reason}', changed_at = since");
+        db.run(&format!("UPDATE outbox_consumer_parked SET {set} WHERE aggregate_sequence = 1")).await;
+        let page = site.get("operator", "parked").await;
+        assert!(!page.body.contains("under way"), "{page:?}");
+        let (path, mut fields) = super::groups::group_form(&page, "Retry all 2");
+        fields.push(("reason", "fixed"));
+        let response = Page::fetch(site.form("operator", &path, &fields)).await;
+        let page = site.get("operator", response.headers["location"].to_str().unwrap()).await;
+        page.assert(200, "Repairs are under way");
+        page.assert(200, "waits until the consumer is started");
+    }
+}
