@@ -345,8 +345,8 @@ fn show(
     let repair = repair.transpose()?;
     line("headers", &stored.headers);
     let _ = write!(text, "payload\n{payload:#}");
-    if let Some(published) = repair.as_ref().and_then(|repair| repair.get("payload")).filter(|json| !json.is_null()) {
-        let _ = write!(text, "\npublished replacement\n{published:#}");
+    if let Some(replacement) = repair.as_ref().and_then(|repair| repair.get("payload")).filter(|json| !json.is_null()) {
+        let _ = write!(text, "\nreplacement\n{replacement:#}");
     }
     let mut replaced_in = Vec::new();
     for replacement in replacements {

@@ -91,10 +91,11 @@ pub(super) async fn under_way(context: &Context, consumer: &str, id: Uuid, outco
 pub(super) async fn result(context: &Context, consumer: &str, id: Uuid, outcome: Option<Outcome>) -> PageResult {
     let unknown = || PageError::NotFound(format!("Event {id} is not parked."));
     let (is_final, state) = if consumer.is_empty() {
-        let (event, _) = events::find(&context.db, id).await?.ok_or_else(unknown)?;
-        match event.state {
-            EventState::Published if outcome == Some(Outcome::Skipped) => (true, "A marker was published instead."),
-            EventState::Published => (true, "The event was published."),
+        let (event, stored) = events::find(&context.db, id).await?.ok_or_else(unknown)?;
+        match (event.state, stored.repair.as_ref().map(|repair| repair.kind.as_str())) {
+            (EventState::Published, Some("skip")) => (true, "A marker was published instead of the event."),
+            (EventState::Published, Some(_)) => (true, "A replacement was published instead of the event."),
+            (EventState::Published, None) => (true, "The event was published."),
             _ => (false, "The event has not been published yet."),
         }
     } else {

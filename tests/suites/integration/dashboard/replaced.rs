@@ -116,3 +116,35 @@ async fn replacement_is_no_longer_shown_after_a_skip(db: TestDb) {
     Page::fetch(site.repair("admin", "billing", &id, &SKIP).await).await.assert(303, "");
     assert_eq!(replacements().await.len(), 0);
 }
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn relays_repair_is_shown_as_published_only_if_it_was(db: TestDb) {
+    let reject = async || {
+        let rejecting = Failing { recorder: Recorder::new(), decide: |_: &_| Err(PublishError::rejected("no")) };
+        let policy = outbox_runtime::RetryPolicy::default().max_attempts(1);
+        let relay = fast_relay(&db.conn, rejecting).retries(policy).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
+        relay.stop().await.unwrap();
+    };
+    append_refund(&db).await;
+    reject().await;
+    let id = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await.remove(0);
+    let path = format!("parked-event?id={id}");
+    let site = Site::start(&db.conn).await;
+    let payload = json!({ "cents": 2933, "number": "", "note": "" }).to_string();
+    let fields = [("action", "replace"), ("reason", "typo"), ("confirm", "true"), ("payload", payload.as_str())];
+    Page::fetch(site.repair("admin", "", &id, &fields).await).await.assert(303, "");
+    let shown = outbox_ok(&db, &["events", "show", &id]).await.stdout;
+    assert!(shown.contains("\nreplacement\n") && !shown.contains("published replacement"), "{shown}");
+
+    reject().await;
+    let page = site.get("admin", &format!("{path}&outcome=scheduled")).await;
+    page.assert(200, "still parked");
+    assert!(!page.body.contains("data-refresh"), "{page:?}");
+
+    Page::fetch(site.repair("admin", "", &id, &SKIP).await).await.assert(303, "");
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    site.get("reader", &path).await.assert(200, "A marker was published instead");
+}
