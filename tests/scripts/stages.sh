@@ -333,9 +333,13 @@ stage_search() {
 # Saves screenshots in target/screenshots.
 stage_browser() {
   require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:python3-selenium
+  OUTBOX_TEST_SELENIUM_PYTHON=$("$LOCATE" python3-selenium)
+  export OUTBOX_TEST_SELENIUM_PYTHON
   stage_build
-  TMPDIR=$SCRATCH run_quietly "$("$LOCATE" python3-selenium)" \
-    tests/suites/integration/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
+  require_databases
+  nextest 'test(::stage_browser)' --profile full
+  [[ $filter ]] || TMPDIR=$SCRATCH run_quietly "$OUTBOX_TEST_SELENIUM_PYTHON" -B \
+    tests/suites/integration/dashboard/browser/quickstart.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
 }
 
 stage_crash_matrix() {
@@ -562,7 +566,7 @@ stage_filtered() {
   local PACKAGES=("${EVERYTHING[@]}")
   stage_build
   require_services
-  nextest 'not test(/::stage_(kafka|clusters|debezium|search|mutations)/)'
+  nextest 'not test(/::stage_(kafka|clusters|debezium|search|browser|mutations)/)'
 }
 
 stage_coverage() {

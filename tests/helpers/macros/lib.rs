@@ -10,8 +10,8 @@ use syn::{
 };
 
 /// The stages that have tests of their own. `tests/scripts/stages.sh` must run each of them.
-const STAGES: [&str; 8] =
-    ["extended", "kafka", "clusters", "debezium", "search", "crash_matrix", "mutations", "drills"];
+const STAGES: [&str; 9] =
+    ["extended", "kafka", "clusters", "debezium", "search", "browser", "crash_matrix", "mutations", "drills"];
 
 /// Defines one test for each listed database: `sqlite`, `postgres` or `mariadb`.
 ///

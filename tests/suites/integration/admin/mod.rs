@@ -15,7 +15,7 @@ mod producer_id;
 pub mod repair_inbox;
 pub mod repair_outbox;
 mod responses;
-mod roles;
+pub mod roles;
 pub mod sampler;
 pub mod slots;
 mod tenancy;

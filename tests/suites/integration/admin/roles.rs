@@ -4,7 +4,7 @@
 mod consumer;
 mod database_transport;
 mod fixture;
-mod grants;
+pub mod grants;
 mod least_privilege;
 mod operator;
 mod producer;
@@ -12,7 +12,8 @@ mod quiet;
 mod relay;
 mod service;
 
-use fixture::{Client, RoleFixture, on_both_databases};
+use fixture::{Client, on_both_databases};
+pub use fixture::{RoleFixture, with_fixture};
 use least_privilege::{assert_denied, unneeded_grants};
 use outbox_runtime::{Consumer, Delivery, Relay, Tx};
 use outbox_test_support::{

@@ -1,7 +1,8 @@
-//! The dashboard, tested over HTTP. `browser.py` drives it with Chromium.
+//! The dashboard, tested over HTTP. `browser` drives it with Chromium.
 
 mod attempts;
 mod audit;
+mod browser;
 mod consumers;
 mod follow;
 mod groups;

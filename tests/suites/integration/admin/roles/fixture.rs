@@ -66,7 +66,7 @@ pub async fn on_both_databases<T>(with_optional: bool, test: impl AsyncFn(&RoleF
 }
 
 /// Creates the roles, runs `test`, and drops the roles even if it panics.
-async fn with_fixture<T>(
+pub async fn with_fixture<T>(
     kind: Kind,
     with_optional: bool,
     test: impl AsyncFnOnce(&RoleFixture) -> T,
