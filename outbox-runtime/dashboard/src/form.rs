@@ -54,12 +54,13 @@ impl Submission {
         let problem = self.problem(form, Field::Payload);
         let text = if self.is_rejected(form) { self.payload.as_str() } else { stored };
         html! {
+            // A browser scrolls to the editor's first line, so a message below the editor could be off the screen.
+            (alert(problem))
             label {
                 (label)
                 textarea name="payload" rows="10" spellcheck="false" required autofocus[problem.is_some()]
                     aria-invalid=[problem.and(Some("true"))] aria-describedby=[problem.and(Some(PROBLEM))] { (text) }
             }
-            (alert(problem))
         }
     }
 
