@@ -1,7 +1,5 @@
 //! The layout of pages, and the responses for errors.
 
-use std::error::Error;
-
 use axum::{
     http::StatusCode,
     response::{Html, IntoResponse, Response},
@@ -176,11 +174,6 @@ pub(super) enum PageError {
 }
 
 impl PageError {
-    fn unavailable(error: &(dyn Error + 'static)) -> Self {
-        tracing::warn!(error = admin::unstable::logged_error(error), "dashboard request failed");
-        Self::Unavailable(error.to_string())
-    }
-
     /// Renders the error, followed by `content`.
     fn with_content(&self, refresh: Option<u8>, content: &Markup) -> Response {
         let (status, title, message, advice) = match self {
@@ -206,9 +199,16 @@ impl PageError {
 impl From<StoreError> for PageError {
     fn from(error: StoreError) -> Self {
         if matches!(error, StoreError::NotMigrated) {
-            Self::NotFound(error.to_string())
+            return Self::NotFound(error.to_string());
+        }
+        tracing::warn!(error = admin::unstable::logged_error(&error), "dashboard request failed");
+        if error.is_permission_denied() {
+            Self::Forbidden(
+                "The dashboard's database user lacks a privilege for this request. Some grants are optional, such as \
+                 those for sagas. See \"Database privileges\" in the guide.",
+            )
         } else {
-            Self::unavailable(&error)
+            Self::Unavailable(error.to_string())
         }
     }
 }

@@ -150,11 +150,17 @@ impl StoreError {
         self.database_error().is_some_and(is_connection_lost)
     }
 
+    /// Returns whether the database role lacks a privilege.
+    #[doc(hidden)]
+    pub fn is_permission_denied(&self) -> bool {
+        self.database_error().is_some_and(is_permission_denied)
+    }
+
     /// Converts a permission error to `Ok(None)`.
     pub(crate) fn unless_denied<T>(result: Result<T, Self>) -> Result<Option<T>, Self> {
         match result {
             Ok(value) => Ok(Some(value)),
-            Err(error) if error.database_error().is_some_and(is_permission_denied) => Ok(None),
+            Err(error) if error.is_permission_denied() => Ok(None),
             Err(error) => Err(error),
         }
     }

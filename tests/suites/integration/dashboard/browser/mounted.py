@@ -99,6 +99,9 @@ def main(url, screenshots):
         skip(url)
         reload_until(f"{url}/overview?paused=true", "Parked by consumers\n0")
         refunds.visit_sections("card.charged")
+        # The database user has none of the optional grants.
+        follow("Sagas")
+        expect("lacks a privilege", without=["unavailable"])
 
 
 main(*sys.argv[1:])

@@ -42,6 +42,9 @@ def repair_quarantined_event(url):
     expect("Failed attempts of refunds", LABEL)
     # The overview counts the blocked events too.
     reload_until(f"{url}/overview?paused=true", "Parked by consumers\n0", "Processed by refunds\n3 events")
+    follow("Sagas")
+    expect("No matching sagas")
+    capture("sagas")
     refunds.visit_sections("refund.requested")
     follow_first_row()
     expect("Timeline", "Consumers in this database", "applied")

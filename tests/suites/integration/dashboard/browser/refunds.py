@@ -117,7 +117,6 @@ def visit_sections(event_type):
     for label, name, content in [
         ("Parked", "empty-state", "Nothing to repair"),
         ("Timers", "timers", "No timers"),
-        ("Sagas", "sagas", "No matching sagas"),
         ("Subscriptions", "subscriptions", "refunds"),
         ("Catalogue", "catalogue", event_type),
         ("Audit log", "audit", "The sign was wrong"),
