@@ -28,7 +28,7 @@ pub(crate) mod stepping;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, MigrateError};
 #[cfg(feature = "relay")]
-pub use outbox::lanes::lane_of;
+pub use outbox::lane_hash::lane_of;
 
 /// How long an event that was read from the log may wait in memory. An erasure does not reach such copies.
 pub(crate) const MAX_BUFFER_AGE: std::time::Duration = std::time::Duration::from_mins(5);

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::{
     inbox::{sagas::decode_reason, tables::Table},
     outbox::{
-        completion::delete_by_id,
+        by_id::delete_by_id,
         route::{Route, rows_in_feed},
         timers::NOT_RECURRING,
     },

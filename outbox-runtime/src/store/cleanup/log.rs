@@ -18,7 +18,7 @@ use crate::{
         autocommit::{self, Plan},
         begin, read_committed,
     },
-    store::outbox::{completion::delete_by_id, debezium, log::oldest_unread},
+    store::outbox::{by_id::delete_by_id, debezium, log::oldest_unread},
 };
 
 /// Returns SQL for the effective retention and for half of it, as intervals. On PostgreSQL, the query must join `k`.

@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde_json::{Serializer, json, ser::Formatter};
 use uuid::Uuid;
 
-use super::lanes::lane_hash;
+use super::lane_hash::lane_hash;
 use crate::{
     db::{
         Dialect, StoreError, database_error,

@@ -7,6 +7,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
 
 use super::{
+    by_id::{delete_by_id, plan_for},
     lanes::{Lease, lease_values, lock_owned, select_owned},
     route::is_writable,
 };
@@ -14,9 +15,7 @@ use crate::{
     db::{
         Decode as _, Dialect, StoreError, TransactionGuard, TxError,
         autocommit::{self, Plan},
-        begin,
-        dialect::mysql::uuid_table,
-        read_committed,
+        begin, read_committed,
     },
     store::cleanup::retentions::longest_retention,
 };
@@ -101,11 +100,6 @@ pub(crate) async fn complete(
     Ok(owned)
 }
 
-/// A stale plan slows completion down, which makes the batches grow until they get a custom plan.
-pub(super) fn plan_for(db: &DatabaseConnection, events: usize) -> Plan<'_> {
-    if events <= 64 { Plan::Cached(db) } else { Plan::Custom(db) }
-}
-
 fn postgres_statement(
     relay: &str,
     leases: &[Lease],
@@ -170,22 +164,4 @@ async fn record_late(tx: &TransactionGuard, dialect: Dialect, ids: &[Uuid], rete
     };
     let values = [dialect.uuids(ids), late_after.into()];
     tx.execute_raw(dialect.statement(sql, values)).await.map(drop)
-}
-
-/// Deletes the rows of `table`, aliased as `t`, that have one of `ids` and satisfy `condition`.
-pub(crate) fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], condition: &str) -> Statement {
-    dialect.statement(delete_by_id_sql(dialect, table, condition), [dialect.uuids(ids)])
-}
-
-/// Returns the SQL of [`delete_by_id`], with the IDs in `$1`.
-pub(super) fn delete_by_id_sql(dialect: Dialect, table: &str, condition: &str) -> String {
-    if dialect == Dialect::MySql {
-        format!(
-            "DELETE t FROM {} j STRAIGHT_JOIN {table} t FORCE INDEX (PRIMARY) ON t.event_id = j.event_id
-             WHERE {condition}",
-            uuid_table("$1")
-        )
-    } else {
-        format!("DELETE FROM {table} AS t WHERE {} AND {condition}", dialect.in_list("t.event_id", "$1"))
-    }
 }

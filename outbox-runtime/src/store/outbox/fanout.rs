@@ -17,7 +17,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;
 
 use super::{
-    completion::delete_by_id,
+    by_id::delete_by_id,
     debezium,
     feed::{self, END, HAS_FANOUT},
     owner::audit_statement,

@@ -20,7 +20,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel, Transact
 use uuid::Uuid;
 
 use super::{
-    completion::{delete_by_id_sql, plan_for},
+    by_id::{delete_by_id_sql, plan_for},
     feed::{self, Batch, BatchId, COLUMNS, END, HAS_FANOUT, MAX_EVENTS},
     route::Route,
 };

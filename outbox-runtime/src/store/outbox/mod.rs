@@ -50,6 +50,7 @@
 //! index and the sequence's check, saves were only 3% faster.
 
 pub(crate) mod append;
+pub(crate) mod by_id;
 pub(crate) mod completion;
 pub(crate) mod cursors;
 pub(crate) mod debezium;
@@ -63,6 +64,7 @@ pub(crate) mod history;
 #[cfg(feature = "relay")]
 pub(crate) mod holds;
 pub(crate) mod idempotency;
+pub(crate) mod lane_hash;
 pub(crate) mod lanes;
 pub(crate) mod local_types;
 pub(crate) mod log;
