@@ -68,12 +68,14 @@ impl FailureBackoff {
     }
 
     /// Returns whether the last attempt failed.
+    #[cfg(feature = "relay")]
     pub(crate) fn is_failing(&self) -> bool {
         self.retry.is_some()
     }
 
     /// Like [`is_failing`](Self::is_failing), but expires once a retry with this `timeout` is long overdue. An
     /// operation that is no longer needed never succeeds.
+    #[cfg(feature = "relay")]
     pub(crate) fn is_retrying(&self, timeout: Duration, now: Instant) -> bool {
         self.retry.as_ref().is_some_and(|(_, retry_at)| now <= *retry_at + Self::MAX + timeout)
     }

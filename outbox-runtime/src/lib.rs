@@ -29,12 +29,6 @@
 //! sagas that another process or an earlier release has written.
 
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(feature, values("_database", "_schemas")))))]
-// Shared modules contain items that only relays or sagas use or export. rustc generates no code for unused functions,
-// and a build with both features still reports them.
-#![cfg_attr(
-    not(all(feature = "relay", feature = "sagas")),
-    allow(dead_code, unreachable_pub, unused_imports, reason = "used by the disabled modules")
-)]
 
 extern crate self as outbox_runtime;
 
@@ -76,6 +70,7 @@ pub mod relay;
 #[doc(hidden)]
 pub mod relay {
     mod error;
+    #[allow(unreachable_pub, reason = "exported only with the `relay` feature")]
     mod status;
 
     pub(crate) use error::RelayError;
@@ -94,6 +89,7 @@ pub mod saga;
 #[cfg(all(feature = "_database", not(feature = "sagas")))]
 #[doc(hidden)]
 pub mod saga {
+    #[allow(dead_code, unreachable_pub, reason = "erasure and diagnostics use a part")]
     mod progress;
 
     // See `relay`.

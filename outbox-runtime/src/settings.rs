@@ -30,6 +30,7 @@ pub(crate) struct Bounds {
     pub(crate) max: Option<Duration>,
 }
 
+#[cfg(feature = "relay")]
 impl Bounds {
     /// Returns both bounds, using the arguments for those that were omitted.
     pub(crate) fn or(self, min: Duration, max: Duration) -> (Duration, Duration) {

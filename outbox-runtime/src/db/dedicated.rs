@@ -368,6 +368,7 @@ pub(crate) struct RelayPool {
     /// A dedicated pool closes when all clones of this are dropped, or when the application's pool closes.
     pub(crate) in_use: watch::Receiver<()>,
     /// Finishes once the dedicated pool has closed. `None` if the application's pool is used.
+    #[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "used by relays and notifiers"))]
     pub(crate) closed: Option<JoinHandle<()>>,
 }
 
@@ -376,6 +377,7 @@ impl RelayPool {
     ///
     /// Uses `db` itself if it is no larger, since the server may have no connections to spare. Also uses it on SQLite,
     /// where another pool could open a different in-memory database.
+    #[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "used by relays"))]
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
         Self::named(db, "outbox relay")
     }

@@ -42,6 +42,7 @@ pub(crate) use connection::ConnectionKind;
 pub use connection::{IsTx, NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use context::is_behind_pooler;
 pub(crate) use deadline::{with_deadlines, without_deadlines};
+#[cfg(any(feature = "relay", feature = "postgres"))]
 pub(crate) use dedicated::RelayPool;
 pub(crate) use dialect::Dialect;
 pub(crate) use error::{POOL_FUNCTION_HINT, setup_hint, wrap_in_db_err};

@@ -44,7 +44,9 @@ pub(crate) use aggregates::{Tenancy, names_of};
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 #[cfg(any(feature = "_database", feature = "schema-lock"))]
 pub(crate) use decode::ANY_EVENT_TYPE;
-pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of};
+#[cfg(feature = "sagas")]
+pub(crate) use decode::has_type;
+pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type_of};
 #[doc(hidden)]
 pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
@@ -72,7 +74,7 @@ pub(crate) use error::excerpt;
 pub use error::{BoxError, DecodeError};
 #[doc(hidden)]
 pub use error::{chain, error_chain};
-#[cfg(feature = "_database")]
+#[cfg(all(feature = "_database", feature = "relay"))]
 pub(crate) use headers::is_reserved;
 pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError, TENANT_HEADER};
 pub(crate) use headers::{COMMAND_HEADER, HeaderBuilder, MISSED_HEADER, reply_to, with_tenant_prefix};

@@ -26,7 +26,9 @@ pub(crate) mod stats;
 #[cfg(feature = "testing")]
 pub(crate) mod stepping;
 
-pub use migrations::{DEFAULT_LANES, MAX_LANES, MigrateError};
+pub use migrations::MigrateError;
+#[cfg(feature = "relay")]
+pub use migrations::{DEFAULT_LANES, MAX_LANES};
 #[cfg(feature = "relay")]
 pub use outbox::lane_hash::lane_of;
 

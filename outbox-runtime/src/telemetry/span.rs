@@ -29,6 +29,7 @@ macro_rules! event_span {
 }
 
 /// Creates the span for one attempt to publish an event. It is no producer span, as the event has another context.
+#[cfg(feature = "relay")]
 pub(crate) fn publish(context: &EventContext, event_type: &str, attempt: u32) -> Span {
     let span = event_span!("outbox.publish", "client", context, event_type, attempt);
     otel::describe_message(&span, context, None);
@@ -76,6 +77,7 @@ pub(crate) fn save(aggregate: &str, events: usize) -> Span {
 }
 
 /// Creates the span for renewing and claiming lane leases.
+#[cfg(feature = "relay")]
 pub(crate) fn claim(relay: &str) -> Span {
     tracing::debug_span!("outbox.claim", relay)
 }

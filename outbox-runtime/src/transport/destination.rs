@@ -126,6 +126,7 @@ impl Destination {
     }
 
     /// Returns whether the destination is known, and includes no webhook.
+    #[cfg(any(feature = "relay", test))]
     pub(crate) fn is_broker(&self) -> bool {
         self.kind == Kind::Broker
     }

@@ -14,6 +14,7 @@ mod error;
 mod factory;
 mod publisher;
 mod source;
+#[cfg(all(feature = "_database", feature = "relay"))]
 mod timeout;
 
 #[cfg(feature = "_database")]
@@ -26,6 +27,7 @@ pub use publisher::{BoxPublisher, Publisher};
 #[cfg(feature = "_database")]
 pub(crate) use source::{AckFuture, Acknowledger, Subscription};
 pub use source::{ConsumerInfo, Incoming, Lag, LagFuture, Source, StartFrom};
+#[cfg(all(feature = "_database", feature = "relay"))]
 pub(crate) use timeout::publish_with_timeout;
 
 #[cfg(feature = "_database")]

@@ -79,6 +79,7 @@ pub(crate) trait AnySagaRunner: Debug + Send + Sync {
     /// Processes one batch of deadlines and deletions, and returns the number of changed instances.
     ///
     /// `sort` orders the due keys. A test needs the same order in every run, although its deadlines are equal.
+    #[cfg_attr(not(feature = "sagas"), allow(dead_code, reason = "used by sagas and tests"))]
     fn poll<'a>(
         &'a self,
         db: &'a DatabaseConnection,

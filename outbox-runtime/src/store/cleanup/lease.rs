@@ -72,6 +72,7 @@ impl CleanupTask {
     }
 
     /// Makes the task claim leases of `ttl` under the ID of a relay.
+    #[cfg(feature = "relay")]
     pub(crate) fn for_relay(self, owner: String, ttl: Duration) -> Self {
         Self { owner, ttl, ..self }
     }

@@ -62,6 +62,7 @@ pub(crate) mod repair;
 pub(crate) mod repeats;
 #[cfg(feature = "sagas")]
 pub(crate) mod saga_buffer;
+#[cfg_attr(not(feature = "sagas"), allow(dead_code, unreachable_pub, reason = "erasure and diagnostics use a part"))]
 pub(crate) mod sagas;
 mod scope;
 pub(crate) mod states;

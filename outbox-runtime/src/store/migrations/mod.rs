@@ -22,6 +22,7 @@ mod format_0;
 pub(crate) mod indexes;
 pub(crate) mod placement;
 mod plan;
+#[cfg_attr(not(feature = "relay"), allow(unreachable_pub, reason = "`relay` exports the lane counts"))]
 mod schema;
 pub(crate) mod script;
 mod second_inbox;
@@ -31,5 +32,6 @@ pub(crate) use check::{check_inbox, check_outbox, check_revision, check_tables, 
 pub use error::MigrateError;
 #[cfg(feature = "testing")]
 pub(crate) use schema::is_library_table;
+#[cfg_attr(not(feature = "relay"), allow(unreachable_pub, reason = "`relay` exports the lane counts"))]
 pub use schema::{DEFAULT_LANES, MAX_LANES, Schema};
 pub(crate) use schema::{has_outbox, pin_schemas};

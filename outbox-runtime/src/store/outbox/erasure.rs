@@ -432,6 +432,7 @@ impl AggregateErasure<'_> {
 
 /// Makes erasures of an event wait until `tx` ends. Returns `false` if one is uncommitted, and on MySQL also if the
 /// event is missing from the log.
+#[cfg(feature = "relay")]
 pub(super) async fn try_exclude(
     tx: &impl ConnectionTrait,
     dialect: Dialect,
@@ -451,6 +452,7 @@ pub(super) async fn try_exclude(
 }
 
 /// Takes shared locks on the log rows of `events` and returns their IDs, except for those that are being erased.
+#[cfg(feature = "relay")]
 pub(super) async fn try_share_mysql(tx: &impl ConnectionTrait, events: &[Uuid]) -> Result<Vec<Uuid>, DbErr> {
     let dialect = Dialect::MySql;
     let select = select_mysql_events();

@@ -70,6 +70,7 @@ async fn end_leases(db: &DatabaseConnection) -> Result<(TransactionGuard, Users)
 }
 
 /// Stores the setting, unless it exists.
+#[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "used by relays"))]
 pub(crate) async fn enable(db: &DatabaseConnection) -> Result<(), StoreError> {
     if feed_state(db).await?.has_fanout {
         return Ok(());

@@ -210,6 +210,7 @@ async fn dequeue(
 }
 
 /// Returns whether one of these events has yet to reach the feed.
+#[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "used by relays"))]
 pub(crate) async fn is_any_pending(db: &DatabaseConnection, ids: &[Uuid]) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = if dialect == Dialect::Postgres {

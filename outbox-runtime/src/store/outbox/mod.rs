@@ -51,6 +51,7 @@
 
 pub(crate) mod append;
 pub(crate) mod by_id;
+#[cfg(feature = "relay")]
 pub(crate) mod completion;
 pub(crate) mod cursors;
 pub(crate) mod debezium;
@@ -65,12 +66,14 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lane_hash;
+#[cfg(feature = "relay")]
 pub(crate) mod lanes;
 pub(crate) mod local_types;
 pub(crate) mod log;
 pub(crate) mod names;
 pub(crate) mod owner;
 pub(crate) mod payloads;
+#[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "only relays scan the queue"))]
 pub(crate) mod pending;
 pub(crate) mod producer;
 pub(crate) mod recurring;

@@ -28,6 +28,7 @@ pub(crate) struct Profile {
     pub(crate) identity: Option<String>,
 }
 
+#[cfg_attr(not(feature = "relay"), allow(dead_code, reason = "used by relays"))]
 impl Profile {
     /// Adds this profile to the recorded one, or describes their conflict.
     pub(crate) async fn claim_outbox(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
@@ -111,6 +112,7 @@ pub(super) async fn destination(db: &DatabaseConnection) -> Result<Option<String
 }
 
 /// Returns the recorded identity of the broker.
+#[cfg(feature = "relay")]
 pub(crate) async fn identity(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
     Ok(read_owner(db).await?.and_then(|(owner, _)| owner.identity))
 }

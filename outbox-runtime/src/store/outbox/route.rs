@@ -65,6 +65,7 @@ pub(crate) fn rows_in_feed(dialect: Dialect) -> &'static str {
 
 /// Returns the condition that a relay may write the pending row `row`. Beside the feed, the others belong to feed
 /// writers.
+#[cfg(feature = "relay")]
 pub(super) fn is_writable(has_fanout: bool, row: &str) -> String {
     if has_fanout { format!("{row}.in_feed") } else { "true".to_owned() }
 }

@@ -122,6 +122,7 @@ impl FeedState {
     }
 
     /// Describes why a relay must not start.
+    #[cfg(any(feature = "relay", feature = "testing"))]
     pub(crate) fn find_conflict(&self) -> Option<String> {
         let name = self.consumer.as_ref().filter(|_| !self.has_fanout)?;
         Some(format!("consumer `{name}` subscribes to the database transport"))
