@@ -217,13 +217,17 @@ impl Replacement {
 
     /// Checks that each undeclared field was copied from `stored`, whose producer may have more fields than this program.
     pub(super) fn check_fields(&self, stored: &Envelope) -> Result<(), AdminError> {
-        // A field of an older version may have been renamed since.
+        // A field of another version means something there, which decoding the replacement would lose.
         let is_copied =
-            |pointer: &str| stored.schema_version >= self.version && stored.payload.pointer(pointer).is_some();
+            |pointer: &str| stored.schema_version == self.version && stored.payload.pointer(pointer).is_some();
         let Some(pointer) = self.undeclared.iter().find(|pointer| !is_copied(pointer)) else { return Ok(()) };
+        let remedy = if stored.schema_version > self.version {
+            "the event has a newer version, so use a release that knows it, or remove the field"
+        } else {
+            "use the name under which the field is stored, not an alias, or remove it"
+        };
         Err(AdminError::Invalid(format!(
-            "replacement field `{field}` does not exist in version {version} of `{event_type}`; use the name \
-             under which the field is stored, not an alias, or remove it",
+            "replacement field `{field}` does not exist in version {version} of `{event_type}`; {remedy}",
             field = excerpt(pointer.trim_start_matches('/')),
             version = self.version,
             event_type = excerpt(&self.event_type)

@@ -453,6 +453,30 @@ async fn replacement_may_have_a_field_that_is_only_read_but_no_alias() {
     until(&mut billing.status, |status| status.applied == 1).await;
 }
 
+#[tokio::test]
+async fn replacement_cannot_silently_drop_a_field_of_a_newer_version() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer =
+        Consumer::builder(db.conn.clone(), "billing").on(async |_: DrawerCounted, _: Delivery, _: &Tx| anyhow::Ok(()));
+    let (broker, source) = Broker::new();
+    let status = consumer.status();
+    let mut billing = Billing { broker, status, task: tokio::spawn(consumer.run(source)) };
+    let mut event = event_of("drawer.counted", 2, "a", 1);
+    event.payload = json!({ "drawer": { "cents": 1 }, "fee": 7 });
+    billing.broker.settle(&event).await;
+    let site = Site::start(&db.conn).await;
+    let id = event.context.event_id.to_string();
+    let replace = async |payload: String| {
+        let fields = [("action", "replace"), ("reason", "typo"), ("confirm", "true"), ("payload", payload.as_str())];
+        Page::fetch(site.repair("admin", "billing", &id, &fields).await).await
+    };
+    let page = replace(json!({ "drawer": { "cents": 2 }, "fee": 7 }).to_string()).await;
+    assert_rejected(&page, "payload", "<code>fee</code>");
+    page.assert(422, "the event has a newer version");
+    replace(json!({ "drawer": { "cents": 2 } }).to_string()).await.assert(303, "");
+    until(&mut billing.status, |status| status.applied == 1).await;
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn waiting_retry_is_under_way_although_it_keeps_its_cause(db: TestDb) {
     let site = Site::start(&db.conn).await;
