@@ -42,7 +42,7 @@ pub(super) fn configure_ids(command: Command) -> Command {
 /// Ignores the spaces around a UUID. Refuses a short ID, because several events can share one.
 fn parse_uuid(text: &str) -> Result<Uuid, String> {
     if spelling::short_id(text).is_some() {
-        return Err("this is only the end of an ID; copy the whole ID from the event's page in the dashboard".into());
+        return Err("this is only a part of an ID; copy the whole ID from the event's page in the dashboard".into());
     }
     Uuid::parse_str(spelling::trim(text)).map_err(|error| error.to_string())
 }

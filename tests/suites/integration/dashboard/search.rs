@@ -142,7 +142,7 @@ async fn short_id_finds_its_event(db: TestDb) {
 #[test]
 fn command_refuses_a_short_id() {
     let error = Cli::try_parse_from(["outbox", "parked", "retry", "…46b7bcb9"]).unwrap_err().to_string();
-    assert!(error.contains("only the end of an ID"), "{error}");
+    assert!(error.contains("only a part of an ID"), "{error}");
 }
 
 #[tokio::test]
