@@ -288,7 +288,13 @@ fn assert_rejected(page: &Page, field: &str, problem: &str) {
     let (before, after) = page.body.split_once(r#"aria-invalid="true" aria-describedby="problem""#).unwrap();
     let tag = before.rsplit('<').next().unwrap();
     assert!(tag.contains(&format!("name=\"{field}\"")) && tag.contains("autofocus"), "{tag}");
-    let alert = after.split_once("</label>").unwrap().1.split_once("</p>").unwrap().0;
+    // The message is directly above the editor, which is tall, and directly below any other field.
+    let alert = if field == "payload" {
+        let above = before.rsplit_once("<label>").unwrap().0.strip_suffix("</p>").unwrap();
+        above.get(above.rfind("<p ").unwrap()..).unwrap()
+    } else {
+        after.split_once("</label>").unwrap().1.split_once("</p>").unwrap().0
+    };
     assert!(alert.starts_with("<p ") && alert.contains(r#"id="problem""#) && alert.contains(problem), "{alert}");
     assert!(after.contains("</form>") && page.body.matches(r#"role="alert""#).count() == 1, "{page:?}");
 }
