@@ -1,0 +1,4 @@
+//! Tests of live streams, jobs and handlers for giving up.
+
+#[macro_use]
+extern crate outbox_test_macros;
