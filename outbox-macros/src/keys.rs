@@ -181,7 +181,7 @@ pub(crate) fn each_item(
 pub(crate) fn collect_items<T>(
     input: ParseStream<'_>,
     errors: &Diagnostics,
-    item: fn(ParseStream<'_>) -> syn::Result<T>,
+    item: impl Fn(ParseStream<'_>) -> syn::Result<T>,
     items: &mut Vec<T>,
 ) -> syn::Result<()> {
     each_item(input, errors, |input| {

@@ -47,6 +47,8 @@ use proc_macro::TokenStream;
 /// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated. It can also be
 ///   another producer's name for the event, so it may contain any characters except control characters.
 /// - `redact(field, …)`: the fields to mask in diagnostics.
+/// - `secret(field, …)`: the fields that only consumers receive, such as a sign-in link. They are cleared from the log
+///   once those consumers have the event, or after a week. Implies `local` and `redact`.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 ///
 /// # Redaction

@@ -39,6 +39,9 @@ struct Recipes;
 #[doc = include_str!("../../book/src/local-events.md")]
 struct LocalEvents;
 
+#[doc = include_str!("../../book/src/secrets.md")]
+struct Secrets;
+
 #[doc = include_str!("../../book/src/loco.md")]
 struct Loco;
 

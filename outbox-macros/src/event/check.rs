@@ -1,5 +1,7 @@
 //! Validation of `#[derive(DomainEvent)]` input.
 
+use std::collections::BTreeSet;
+
 use heck::ToSnakeCase as _;
 use proc_macro2::TokenStream;
 use quote::{ToTokens as _, quote};
@@ -49,6 +51,8 @@ pub(super) struct EventDefinition {
     pub(super) versions: Vec<Version>,
     /// The redaction rule of each version that has a struct. Empty if no field is redacted.
     pub(super) redactions: Vec<Redaction>,
+    /// The JSON names of the secret fields of each version that has a struct. Empty if no field is secret.
+    pub(super) secrets: Vec<BTreeSet<String>>,
     /// Field types that must implement `OptionalField`, because serialization may omit the field.
     pub(super) omissible_types: Vec<Type>,
 }
@@ -79,7 +83,8 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
             if !args.retired {
                 round_trip::check_names(&attributes, &fields, errors);
             }
-            redact::mark_fields(&input.ident, &args.redact, &attributes, &mut fields, &mut changes, errors);
+            let redacted = redact::with_secrets(&args.redact, &args.secret, errors);
+            redact::mark_fields(&input.ident, &redacted, &attributes, &mut fields, &mut changes, errors);
             // The changelog cannot be validated without a valid version.
             let versions = version.map_or_else(Vec::new, |version| {
                 let since = args.since.as_ref().map_or(1, |since| check_since(since, version.0, &changes, errors));
@@ -90,6 +95,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         }
         _ => (Vec::new(), Vec::new(), Vec::new()),
     };
+    let secrets = redact::secrets(&args.secret, &versions, &fields, &attributes, errors);
     EventDefinition {
         is_union: matches!(input.data, Data::Union(_)),
         ident: input.ident,
@@ -99,7 +105,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         compatible_versions,
         clock_reads,
         retired: args.retired,
-        local: args.local,
+        local: args.local || !args.secret.is_empty(),
         max_bytes: args.max_bytes.and_then(|max_bytes| check_max_bytes(&max_bytes, errors)),
         formerly: args.formerly,
         krate: args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream()),
@@ -109,6 +115,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         fields,
         versions,
         redactions,
+        secrets,
         omissible_types,
     }
 }

@@ -1,15 +1,15 @@
 //! Parsing of `#[event]` on a struct.
 
 use proc_macro2::Span;
-use syn::{Attribute, DeriveInput, Ident, LitInt, LitStr, Path, spanned::Spanned as _};
+use syn::{Attribute, DeriveInput, Ident, LitInt, LitStr, Path, parse::ParseStream, spanned::Spanned as _};
 
 use crate::{
     diagnostics::Diagnostics,
     keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
-const KEYS: [&str; 9] = ["type", "version", "since", "retired", "formerly", "redact", "local", "max_bytes", "crate"];
-const REDACT_EXAMPLE: &str = "redact(field)";
+const KEYS: [&str; 10] =
+    ["type", "version", "since", "retired", "formerly", "redact", "secret", "local", "max_bytes", "crate"];
 
 /// The parsed arguments, before validation.
 #[derive(Debug, Default)]
@@ -24,6 +24,7 @@ pub(super) struct Args {
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
     pub(super) redact: Vec<Ident>,
+    pub(super) secret: Vec<Ident>,
     pub(super) krate: Option<Path>,
     /// The attribute's span and all keys present, including those with invalid values. `None` if it is missing.
     pub(super) attribute: Option<(Span, Vec<&'static str>)>,
@@ -47,8 +48,9 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
     let mut krate = SingleValue::default();
     let mut since = SingleValue::default();
     let mut redact = SingleValue::default();
+    let mut secret = SingleValue::default();
     let mut formerly = Vec::new();
-    let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: syn::parse::ParseStream<'_>| {
+    let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
                 "type" => event_type.set(key, key.string(input, r#"type = "order.placed""#)?, errors),
@@ -58,11 +60,8 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
                 "local" => local.set(key, key.flag(input)?, errors),
                 "max_bytes" => max_bytes.set(key, key.integer(input, "max_bytes = 8_000_000")?, errors),
                 "formerly" => formerly.push(key.string(input, r#"formerly = "old.name""#)?),
-                "redact" => redact.set(
-                    key,
-                    key.list(input, REDACT_EXAMPLE, |input| redacted_fields(key, input, errors))?,
-                    errors,
-                ),
+                "redact" => redact.set(key, field_list(key, input, "redact(field)", errors)?, errors),
+                "secret" => secret.set(key, field_list(key, input, "secret(field)", errors)?, errors),
                 _ => krate.set(key, key.path(input, "crate = path::to::outbox_runtime")?, errors),
             }
             Ok(())
@@ -77,27 +76,29 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
         max_bytes: max_bytes.into_inner(),
         formerly,
         redact: redact.into_inner().unwrap_or_default(),
+        secret: secret.into_inner().unwrap_or_default(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.
         attribute: Some((attribute.path().span(), seen_keys.unwrap_or_else(|| KEYS.to_vec()))),
     }
 }
 
-fn redacted_fields(key: &Key, input: syn::parse::ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Ident>> {
-    if input.is_empty() {
-        return Err(syn::Error::new(
-            key.span,
-            format!("`redact` requires at least one field, as in `{REDACT_EXAMPLE}`"),
-        ));
-    }
-    let mut fields = Vec::new();
-    let field = |input: syn::parse::ParseStream<'_>| {
-        let field = field_name(input, REDACT_EXAMPLE)?;
+/// Parses the list of `redact` or `secret`.
+fn field_list(key: &Key, input: ParseStream<'_>, example: &str, errors: &Diagnostics) -> syn::Result<Vec<Ident>> {
+    let name = key.name;
+    let field = |input: ParseStream<'_>| {
+        let field = field_name(input, example)?;
         if input.peek(syn::Token![.]) {
-            return Err(input.error(format!("cannot redact part of a field; use `redact({field})`")));
+            return Err(input.error(format!("cannot redact part of a field; use `{name}({field})`")));
         }
         Ok(field)
     };
-    collect_items(input, errors, field, &mut fields)?;
-    Ok(fields)
+    key.list(input, example, |input| {
+        if input.is_empty() {
+            return Err(syn::Error::new(key.span, format!("`{name}` requires at least one field, as in `{example}`")));
+        }
+        let mut fields = Vec::new();
+        collect_items(input, errors, field, &mut fields)?;
+        Ok(fields)
+    })
 }

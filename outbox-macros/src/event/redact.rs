@@ -1,4 +1,4 @@
-//! Resolves `redact(…)` to the JSON field names of each version.
+//! Resolves `redact(…)` and `secret(…)` to the JSON field names of each version.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +18,19 @@ pub(super) enum Redaction {
     Fields(BTreeSet<String>),
     /// Used when the names to redact are unknown, as with a flattened field.
     AllExcept(BTreeSet<String>),
+}
+
+/// Returns the fields of both lists, because a secret is redacted too.
+pub(super) fn with_secrets(redacted: &[Ident], secrets: &[Ident], errors: &Diagnostics) -> Vec<Ident> {
+    let mut all = redacted.to_vec();
+    for (position, name) in secrets.iter().enumerate() {
+        if secrets.iter().take(position).any(|other| other == name) {
+            errors.push_spanned(name, format!("`{name}` is already listed in `secret`"));
+        } else if !redacted.contains(name) {
+            all.push(name.clone());
+        }
+    }
+    all
 }
 
 /// Marks the named fields, including removed ones, as redacted. Must run before older versions are reconstructed, so
@@ -107,23 +120,60 @@ fn unknown_field_message(
 
 /// Returns the rule of each version that has a struct, oldest first, or an empty list if no field is redacted.
 pub(super) fn redactions(versions: &[Version], latest: &[PayloadField], attributes: &[Attribute]) -> Vec<Redaction> {
-    let all: Vec<Redaction> = versions
-        .iter()
-        .filter_map(|version| match &version.shape {
-            Shape::Latest => Some(version_redaction(attributes, &LATEST_CONTAINER_KEYS, latest)),
-            Shape::Fields(definitions) if may_be_transparent(definitions) => {
-                Some(version_redaction(attributes, &["rename_all", "transparent"], definitions))
-            }
-            Shape::Fields(definitions) => Some(version_redaction(attributes, &["rename_all"], definitions)),
-            Shape::Json => None,
-        })
-        .collect();
+    let all = rules(versions, latest, attributes, &|field| field.is_redacted);
     let is_empty = |redaction: &Redaction| matches!(redaction, Redaction::Fields(names) if names.is_empty());
     if all.iter().all(is_empty) { Vec::new() } else { all }
 }
 
-fn version_redaction(attributes: &[Attribute], container_keys: &[&str], definitions: &[PayloadField]) -> Redaction {
-    if !definitions.iter().any(|definition| definition.is_redacted) {
+/// Returns the JSON names of the secret fields of each version that has a struct, oldest first.
+pub(super) fn secrets(
+    names: &[Ident],
+    versions: &[Version],
+    latest: &[PayloadField],
+    attributes: &[Attribute],
+    errors: &Diagnostics,
+) -> Vec<BTreeSet<String>> {
+    let Some(first) = names.first() else { return Vec::new() };
+    let all = rules(versions, latest, attributes, &|field| field.is_redacted && names.contains(&field.latest_name));
+    let keys = all.into_iter().map(|rule| if let Redaction::Fields(keys) = rule { Some(keys) } else { None });
+    keys.collect::<Option<_>>().unwrap_or_else(|| {
+        let message = "a secret needs a JSON key of its own; remove `flatten` from its field, and `transparent`, \
+                       `from` or `into` from the struct";
+        errors.push_spanned(first, message);
+        Vec::new()
+    })
+}
+
+type IsListed<'a> = &'a dyn Fn(&PayloadField) -> bool;
+
+fn rules(
+    versions: &[Version],
+    latest: &[PayloadField],
+    attributes: &[Attribute],
+    is_listed: IsListed<'_>,
+) -> Vec<Redaction> {
+    let rule =
+        |keys: &[&str], definitions: &[PayloadField]| Some(version_rule(attributes, keys, definitions, is_listed));
+    versions
+        .iter()
+        .filter_map(|version| match &version.shape {
+            Shape::Latest => rule(&LATEST_CONTAINER_KEYS, latest),
+            Shape::Fields(definitions) if may_be_transparent(definitions) => {
+                rule(&["rename_all", "transparent"], definitions)
+            }
+            Shape::Fields(definitions) => rule(&["rename_all"], definitions),
+            Shape::Json => None,
+        })
+        .collect()
+}
+
+fn version_rule(
+    attributes: &[Attribute],
+    container_keys: &[&str],
+    definitions: &[PayloadField],
+    is_listed: IsListed<'_>,
+) -> Redaction {
+    if !definitions.iter().any(is_listed) {
         return Redaction::Fields(BTreeSet::new());
     }
     // Redact everything if the JSON names cannot be determined.
@@ -134,10 +184,10 @@ fn version_redaction(attributes: &[Attribute], container_keys: &[&str], definiti
     let fields = || definitions.iter().zip(&layout.fields);
     let names = |is_redacted: bool| {
         let selected =
-            fields().filter(|(definition, field)| definition.is_redacted == is_redacted && !field.is_flattened);
+            fields().filter(|(definition, field)| is_listed(definition) == is_redacted && !field.is_flattened);
         selected.flat_map(|(_, field)| field.names().cloned()).collect()
     };
-    if fields().any(|(definition, field)| definition.is_redacted && field.is_flattened) {
+    if fields().any(|(definition, field)| is_listed(definition) && field.is_flattened) {
         Redaction::AllExcept(names(false))
     } else {
         Redaction::Fields(names(true))

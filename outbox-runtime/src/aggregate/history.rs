@@ -10,7 +10,7 @@ use super::{
     key,
 };
 use crate::{
-    event::{DecodeError, EventContext, EventSet, Tenancy, headers::tenant_prefix, is_shared_sequence},
+    event::{DecodeError, EventContext, EventSet, Tenancy, headers::tenant_prefix, is_shared_sequence, secret},
     store::outbox::{
         history::{SequencePage, read_merged, read_sequence},
         tenants::{self, TenantSearch},
@@ -44,7 +44,7 @@ pub struct HistoryEntry<E> {
     pub sequence: i64,
     /// The event's ID, time and headers.
     pub context: EventContext,
-    /// The event in its current version, after any erasure or repair in the outbox.
+    /// The event in its current version, after any erasure or repair in the outbox. Secret fields are empty.
     pub event: Result<E, DecodeError>,
 }
 
@@ -69,11 +69,12 @@ pub async fn history<A: Append, E: EventSet, C: OutboxConnection>(
     let read = read_page(db.connection_kind(), aggregate, A::__SEQUENCE_NAME, &id, before, limit.clamp(1, MAX_LIMIT));
     let page = read.await.map_err(|source| LoadError::Db { aggregate, source })?;
     let mut entries = Vec::new();
-    for stored in page.events {
+    for mut stored in page.events {
         // The ID `acme/1` without a tenant has the same sequence as the ID `1` of `acme`.
         if stored.event_type.starts_with("outbox.") || stored.context.aggregate_id != id {
             continue;
         }
+        secret::clear(&mut stored);
         let sequence = stored.context.aggregate_sequence;
         let entry = |event| HistoryEntry { sequence, context: stored.context.clone(), event };
         match E::decode(&stored) {

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
-    event::{MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, excerpt, with_tenant_prefix},
+    event::{Envelope, MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, excerpt, secret, with_tenant_prefix},
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
         timers::{self, NewTimer, Owner, TimerChange},
@@ -416,6 +416,14 @@ pub(super) fn build_events(
             // The event may have been emitted in another scope.
             let has_tenant = headers.contains_key(TENANT_HEADER);
             tenancy.check(has_tenant).map_err(|problem| SaveError::tenant(aggregate, problem))?;
+            let (payload, headers) = if secret::has_secrets(event_type, event.schema_version(), &headers) {
+                let mut marked = Envelope::new(event_type, event.schema_version(), payload);
+                marked.context.headers = headers;
+                secret::mark(&mut marked).map_err(|source| SaveError::Payload { event_type, event_id, source })?;
+                (marked.payload, marked.context.headers)
+            } else {
+                (payload, headers)
+            };
             let new_event = NewEvent {
                 event_id,
                 sequence_name,
@@ -465,6 +473,13 @@ pub(super) fn build_timers(
             changes.push((owner, TimerChange::Cancel(name)));
             continue;
         };
+        if event.headers.contains_key(secret::SECRET_HEADER) {
+            return Err(SaveError::Refused(format!(
+                "cannot schedule timer `{name}`: it would store the secret of `{}` until it fires; schedule another \
+                 event, and create the secret in its handler",
+                event.event_type
+            )));
+        }
         // The event's tenant selects its sequence when it fires.
         let key = with_tenant_prefix(aggregate_id, &event.headers).into_owned();
         let timer = NewTimer { name, due_at, event };

@@ -50,6 +50,8 @@ pub struct EventDescriptor {
     pub max_bytes: usize,
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     pub redactions: &'static [Redaction],
+    /// The JSON names of the secret fields of each version, oldest first. Empty if no version has any.
+    pub secrets: &'static [&'static [&'static str]],
     /// Returns the default of each redacted field in any version, if its type has one.
     pub defaults: fn() -> Vec<Option<serde_json::Value>>,
     /// `shape_of` for each version, oldest first. Empty if no version has redacted fields.
@@ -99,6 +101,7 @@ impl EventDescriptor {
         local: false,
         max_bytes: MAX_PAYLOAD_BYTES,
         redactions: &[],
+        secrets: &[],
         defaults: Vec::new,
         shapes: &[],
         #[cfg(feature = "_schemas")]

@@ -283,6 +283,11 @@ fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
     Ok(())
 }
 
+/// Gives a top-level field the value that an erasure would. Returns `false` if the payload would no longer decode.
+pub(super) fn clear_field(event: &mut Envelope, key: &str) -> bool {
+    Eraser::from_known_structs(event).clear(event, &child_pointer("", key))
+}
+
 type Check = fn(&Envelope) -> Result<(), DecodeError>;
 
 /// Finds erased values by trying them, which respects serde attributes, validation and upcasters.

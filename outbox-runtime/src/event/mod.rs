@@ -30,6 +30,8 @@ mod payload;
 mod reader;
 mod redact;
 mod revert;
+#[cfg(feature = "_database")]
+pub(crate) mod secret;
 #[cfg(feature = "_schemas")]
 mod show;
 #[cfg(feature = "_database")]

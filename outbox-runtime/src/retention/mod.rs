@@ -11,6 +11,7 @@ mod pass;
 pub(crate) mod policy;
 pub(crate) mod responses;
 mod runner;
+pub(crate) mod secrets;
 pub(crate) mod status;
 
 pub use config::CleanupConfig;

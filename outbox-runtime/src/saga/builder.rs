@@ -15,7 +15,7 @@ use super::{
 use crate::event::Reader;
 use crate::event::{
     AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload,
-    is_shared_sequence, to_payload,
+    is_shared_sequence, secret, to_payload,
 };
 
 /// An invalid saga definition, returned by [`SagaBuilder::build`].
@@ -52,7 +52,9 @@ impl Saga {
     pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str) -> SagaBuilder<S, K> {
         let mut definition = Definition { name, buffer_timeout: Duration::from_hours(24), ..Definition::default() };
         S::external_steps(&mut definition.external_steps);
-        SagaBuilder { definition, error: None, types: PhantomData }
+        let mut builder = SagaBuilder { definition, error: None, types: PhantomData };
+        builder.refuse_secret(S::TYPE);
+        builder
     }
 
     /// Returns the saga's name.
@@ -186,8 +188,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "schema-lock")]
-        self.definition.emitted_structs.push(std::any::type_name::<C>());
+        self.add_emitted::<C>();
         self.add_step(name, Work::Send(action(timeout, command)));
         self
     }
@@ -236,8 +237,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         mut self,
         event: impl Fn(E, UnusedReason) -> U + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "schema-lock")]
-        self.definition.emitted_structs.push(std::any::type_name::<U>());
+        self.add_emitted::<U>();
         let emit: UnusedFn = Box::new(move |unused, reason| message(&event(load_event(unused)?, reason)));
         self.definition.unused_rules.push(UnusedRule { event_type: E::TYPE, emit: Some((U::TYPE, emit)) });
         self
@@ -294,8 +294,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        #[cfg(feature = "schema-lock")]
-        self.definition.emitted_structs.push(std::any::type_name::<C>());
+        self.add_emitted::<C>();
         self.set_undo(Undo::Compensate(action(timeout, command)));
         self
     }
@@ -355,16 +354,14 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets the event that is emitted when all steps have succeeded. By default there is none.
     pub fn on_completed<E: DomainEvent>(mut self, event: impl Fn(&S) -> E + Send + Sync + 'static) -> Self {
-        #[cfg(feature = "schema-lock")]
-        self.definition.emitted_structs.push(std::any::type_name::<E>());
+        self.add_emitted::<E>();
         self.definition.on_completed = Some(Box::new(move |state| message(&event(&load_state(state)?))));
         self
     }
 
     /// Sets the event that is emitted when all compensations have succeeded. By default there is none.
     pub fn on_compensated<E: DomainEvent>(mut self, event: impl Fn(&S, &Cause) -> E + Send + Sync + 'static) -> Self {
-        #[cfg(feature = "schema-lock")]
-        self.definition.emitted_structs.push(std::any::type_name::<E>());
+        self.add_emitted::<E>();
         self.definition.on_compensated =
             Some(Box::new(move |state, cause| message(&event(&load_state(state)?, cause))));
         self
@@ -444,6 +441,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     }
 
     fn subscribe<E: Payload>(&mut self, trigger: Trigger) {
+        self.refuse_secret(E::TYPE);
         let is_taken = |name: &&str| self.definition.reads(name);
         if let Some(name) = E::FORMERLY.iter().copied().chain([E::TYPE]).find(is_taken) {
             let step = trigger.reply().map(|reply| reply.step);
@@ -453,6 +451,19 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self.definition.readers.push(Reader::of::<E>(std::any::type_name::<S>()));
         E::external_steps(&mut self.definition.external_steps);
         self.definition.subscriptions.push(Subscription { event_type: E::TYPE, formerly: E::FORMERLY, trigger });
+    }
+
+    fn add_emitted<E: DomainEvent>(&mut self) {
+        #[cfg(feature = "schema-lock")]
+        self.definition.emitted_structs.push(std::any::type_name::<E>());
+        self.refuse_secret(E::TYPE);
+    }
+
+    fn refuse_secret(&mut self, event_type: &str) {
+        if secret::linked_types().contains_key(event_type) {
+            let problem = "has a secret field, which the saga's state would keep; use a consumer for that event";
+            self.fail(None, format!("`{event_type}` {problem}"));
+        }
     }
 
     fn set_undo(&mut self, undo: Undo) {

@@ -19,6 +19,7 @@ use super::{
     checks::is_same_outbox,
     error::ServiceError,
     helpers::{start_recurring, start_timers, start_verification},
+    secrets::Clearing,
     status::ServiceStatus,
     supervisor::{Stop, Supervisor, SupervisorTask, failure, spawn},
 };
@@ -73,6 +74,7 @@ pub(super) struct Components {
     /// The databases whose timers the service fires without a relay.
     pub(super) timers: Vec<DatabaseConnection>,
     pub(super) cleanup: CleanupConfig,
+    pub(super) clearing: Clearing,
     /// Notifiers and cleanup, which cannot fail once they have started.
     pub(super) helpers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
     /// The first mistake in the builder's calls.
@@ -89,6 +91,7 @@ pub(super) struct Components {
 
 impl Components {
     pub(super) fn add_relay(&mut self, relay: AddedRelay) {
+        self.clearing.add_log(&relay.db);
         if relay.has_finite_retention {
             self.expiring.push(relay.db.clone());
         }
@@ -105,6 +108,7 @@ impl Components {
     pub(super) fn add_timers(&mut self, db: DatabaseConnection) {
         #[cfg(feature = "testing")]
         self.duties.push(Ok((db.clone(), Duty::Timers)));
+        self.clearing.add_log(&db);
         self.timers.push(db);
     }
 
@@ -191,6 +195,7 @@ impl Components {
         // The feed may be in another database than the service's.
         logs.extend(source.database());
         self.verify_targets.push(VerifyTarget { db, consumer: name, logs });
+        let consumer = self.clearing.add_consumer(consumer, source.database().as_ref());
         let builder =
             consumer.inherit_retention(self.inbox_retention).publish_to_feed_after(self.feed_connected.clone());
         self.consumers.push(AddedConsumer { builder, feed: source.database(), source });
@@ -241,6 +246,8 @@ impl Components {
                 supervisor.helpers.push(stop);
             }
             let consumers_started = CancellationToken::new();
+            let stop = Box::pin(self.clearing.start(self.cleanup, consumers_started.clone())).await?;
+            supervisor.helpers.push(stop);
             for declaration in self.recurring {
                 let stop = start_recurring(declaration, consumers_started.clone()).await?;
                 supervisor.helpers.push(stop);

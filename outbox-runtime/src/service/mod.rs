@@ -19,6 +19,7 @@ mod helpers;
 mod lock;
 #[cfg_attr(not(feature = "relay"), path = "no_relay.rs")]
 mod relay;
+mod secrets;
 mod status;
 mod supervisor;
 

@@ -2,3 +2,5 @@
 
 #[macro_use]
 extern crate outbox_test_macros;
+
+mod secrets;

@@ -71,6 +71,10 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     let changes = edits::descriptor_fields(event);
     let defaults = redacted_defaults(event);
     let local = event.local.then(|| quote!(local: true,));
+    let secrets = (!event.secrets.is_empty()).then(|| {
+        let versions = event.secrets.iter().map(|names| quote!(&[#(#names),*]));
+        quote!(secrets: &[#(#versions),*],)
+    });
     let max_bytes = event.max_bytes.map(|bytes| quote!(max_bytes: #bytes,));
     let optional_assertions = omissible_types.iter().map(|ty| {
         quote! {
@@ -96,6 +100,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 #local
                 #max_bytes
                 redactions: &[#(#redactions),*],
+                #secrets
                 #defaults
                 #shapes
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),

@@ -10,6 +10,7 @@ mod projections;
 mod publishing;
 mod run;
 mod sagas;
+mod secrets;
 mod settings;
 mod status;
 mod subscriptions;

@@ -13,6 +13,7 @@ use super::{
     privileges::{check_access, check_privileges},
     projections::{check_delayed_erasures, check_omissions},
     publishing::find_unserved,
+    secrets::check_secrets,
     settings::{check_idle_transactions, check_settings},
     status::check_status,
     subscriptions::check_subscription,
@@ -72,6 +73,8 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     }
     if tables.contains("outbox_pending") {
         findings.extend(check_local_types(db).await);
+        // Other findings report the tables that cannot be read.
+        findings.extend(check_secrets(db).await.unwrap_or_default());
         findings.push(check_sequences(db).await);
         let numbers = check_sequence_numbers(db).await;
         // Both checks can fail for the same reason.

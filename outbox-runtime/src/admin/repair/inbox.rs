@@ -7,7 +7,7 @@ use serde_json::json;
 use super::types::{Audit, Change, Replacement, Request};
 use crate::{
     admin::error::AdminError,
-    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version},
+    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, is_erasure, reset_compatible_version, secret},
     store::{
         inbox::{
             registry,
@@ -82,6 +82,10 @@ pub(super) async fn begin(
     let tx = tx.ok_or_else(|| AdminError::not_parked(consumer, event_id))?;
     let result = match change {
         Change::Retry => check_applicable(&tx),
+        // Keeping the secret would let an operator send it to any address, and dropping it would send an empty one.
+        Change::Replace(_) if tx.row().envelope.as_ref().is_ok_and(secret::is_secret) => Err(AdminError::Refused(
+            format!("cannot replace event {event_id}: it has a secret field; skip it, and request a new secret"),
+        )),
         Change::Replace(replacement) => check_applicable(&tx)
             .and_then(|()| replacement.check_type(event_id, &stored_envelope(tx.row())?.event_type)),
         Change::Skip => check_skippable(&tx).await,

@@ -40,7 +40,7 @@ pub use crate::store::parked_event::{Count, Group};
 pub use crate::store::parked_event::{ParkedEvent, Reason, RepairFilter};
 use crate::{
     db::autocommit,
-    event::Envelope,
+    event::{Envelope, secret},
     notify::signal,
     store::{self, outbox::names, parked, parked_selection::ParkedSelection},
 };
@@ -128,7 +128,7 @@ pub fn is_under_way(event: &ParkedEvent) -> bool {
 /// Returns the payload and version of an event that [`find`] returns, with any earlier repair applied.
 ///
 /// Returns `None` if the event is not parked with a [`Reason`], is missing from the log or is corrupt. A very large
-/// payload is not parsed. For the outbox, the context has only the event's ID, aggregate and sequence.
+/// payload is not parsed, and secret fields are empty. For the outbox, the context has only the event's ID, aggregate and sequence.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if a query fails.
@@ -138,7 +138,9 @@ pub async fn envelope(
     event_id: Uuid,
 ) -> Result<Option<Envelope>, AdminError> {
     if let Target::Consumer(consumer) = target {
-        return Ok(store::inbox::repair::find(db, consumer, event_id).await?.and_then(|row| row.envelope.ok()));
+        let mut event = store::inbox::repair::find(db, consumer, event_id).await?.and_then(|row| row.envelope.ok());
+        event.iter_mut().for_each(secret::clear);
+        return Ok(event);
     }
     let Some(event) = find(db, target, event_id).await? else { return Ok(None) };
     Ok(store::outbox::repair::content(db, event_id).await?.map(|mut envelope| {

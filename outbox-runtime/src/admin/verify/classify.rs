@@ -116,6 +116,15 @@ impl<'a> Reader<'a> {
         if is_ordered && is_passed && (sequence >= first || !self.may_join()) {
             return None;
         }
+        // Even if the consumer starts again, it cannot receive the secret.
+        let lacks_secret = |event: &Logged| {
+            event.has_lost_secret
+                && self.record.receives_secrets(&event.event_type)
+                && self.record.start().is_none_or(|start| start <= event.occurred_at)
+        };
+        if !is_passed && logged.is_some_and(lacks_secret) {
+            return Some(Classification::Lost);
+        }
         if self.is_gap(evidence) {
             return after_barrier(Classification::Lost);
         }

@@ -30,7 +30,7 @@ pub enum EventState {
     /// The consumer has read past its publication without receiving it. See [`Action::Repair`].
     Missing,
     /// The consumer now handles its type, but had no handler, filtered out its aggregate, or joined the aggregate at a
-    /// later event. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
+    /// later event. Or it has received the event after its secret was cleared. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Unhandled,
     /// An operator has skipped it. See [`Action::RunUnhandled`] and [`Action::Dismiss`].
     Skipped,

@@ -24,7 +24,7 @@ use super::{
     control::{ConsumerControl, ConsumerTask},
     kind::{ByAggregate, HasConcurrency, HasHandlers, HasTables},
     settings::ConsumerSettings,
-    validation::validate,
+    validation::{secret_type, validate},
 };
 #[cfg(feature = "sagas")]
 use crate::saga::Saga;
@@ -1050,6 +1050,17 @@ impl<K: 'static> ConsumerBuilder<K> {
         self
     }
 
+    /// Returns whether a handler or effect takes a type with secret fields, and gets their values.
+    pub(crate) fn receives_secrets(&self) -> bool {
+        secret_type(&self.config, &self.handlers).is_some()
+    }
+
+    /// Sends the ID of each event with secrets that the consumer has applied or parked.
+    pub(crate) fn report_secrets_to(mut self, hints: tokio::sync::broadcast::Sender<uuid::Uuid>) -> Self {
+        self.config.secret_hints = Some(hints);
+        self
+    }
+
     /// Keeps the database transport from publishing its first events until `connected` is cancelled.
     pub(crate) fn publish_to_feed_after(mut self, connected: CancellationToken) -> Self {
         self.config.peers_connected = Some(connected);
@@ -1350,6 +1361,7 @@ impl ConsumerBuilder {
         let mut store = Inbox::new(&db, &name, retry_order, config.handler_timeout, release, config.version())
             .map_err(ConsumerError::Tables)?;
         store.erasures.runs_effects = handlers.has_effects() && config.effects_for_erased_events() != Some(false);
+        store.parked.clears_secrets = config.is_read_model();
         let (schemas, turn, suspects, tracked_version, shutdown) = Default::default();
         let instance = Instance {
             default_batches: DefaultBatches::new(db.get_database_backend() == DbBackend::Sqlite).into(),

@@ -8,7 +8,7 @@ use crate::{
         },
         delivery::dispatch::Handlers,
     },
-    event::{ANY_EVENT_TYPE, EventDescriptor},
+    event::{ANY_EVENT_TYPE, EventDescriptor, secret},
     transport::StartFrom,
 };
 
@@ -30,10 +30,18 @@ pub(super) fn validate(config: &Config, misplaced: &ConsumerOptions, handlers: &
     if let Some(problem) = missing_erasure_choice(config, handlers) {
         return refuse(&problem);
     }
+    if let Some(name) = secret_type(config, handlers).filter(|_| config.peers_connected.is_none()) {
+        return refuse(&format!("`{name}` has a secret field, which only a `Service` clears; add the consumer to one"));
+    }
     match sagas.iter().find(|saga| sagas.iter().filter(|other| other.name() == saga.name()).count() > 1) {
         Some(saga) => refuse(&format!("saga `{}` was added twice", saga.name())),
         None => Ok(()),
     }
+}
+
+/// Returns a type whose secret fields the consumer receives.
+pub(super) fn secret_type(config: &Config, handlers: &Handlers) -> Option<&'static str> {
+    handlers.event_types().into_iter().find(|name| !config.is_read_model() && secret::linked_types().contains_key(name))
 }
 
 /// Describes the problem of a consumer that has not chosen whether an erased event runs its effects or starts its saga.

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
+use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{retention::InboxRetention, saga::AnySaga};
@@ -11,7 +13,7 @@ use crate::{
     backoff::RetryPolicy,
     event::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
-        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters,
+        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, secret,
     },
     store::inbox::{
         record::{PersonalData, Record},
@@ -102,6 +104,8 @@ pub(crate) struct Config {
     pub(crate) aggregates: Option<BTreeSet<String>>,
     /// Cancelled once all sources of the consumer's service have connected.
     pub(crate) peers_connected: Option<CancellationToken>,
+    /// Tells the consumer's service which secrets it may now be able to clear.
+    pub(crate) secret_hints: Option<broadcast::Sender<Uuid>>,
     pub(crate) retries: RetryPolicy,
     /// Only tests change this.
     pub(crate) upgrade_retry_interval: Duration,
@@ -299,7 +303,29 @@ impl Config {
 
     /// Returns whether the event must neither run effects nor start a saga.
     pub(crate) fn omits_effects(&self, event: &Envelope) -> bool {
-        event.is_erased() && self.effects_for_erased_events() == Some(false)
+        // An erasure clears a secret too, and no call should be made without it.
+        let needs_secret = || !self.hides_secrets(event) && (secret::is_secret(event) || secret::is_cleared(event));
+        event.is_erased() && (self.effects_for_erased_events() == Some(false) || needs_secret())
+    }
+
+    /// Returns whether application code gets the event without its secrets. A read model must be the same after a
+    /// rebuild, and a handler of every type was not written for secrets.
+    pub(crate) fn hides_secrets(&self, event: &Envelope) -> bool {
+        self.is_read_model()
+            || (self.event_types.contains(ANY_EVENT_TYPE) && !self.event_types.contains(event.event_type.as_str()))
+    }
+
+    /// Returns whether application code would have received a secret that has been cleared.
+    pub(crate) fn lacks_secret(&self, event: &Envelope) -> bool {
+        secret::has_lost_secret(&event.context.headers) && !self.hides_secrets(event) && !event.is_erased()
+    }
+
+    /// Reports that a delivery has been applied or parked, if it has secrets.
+    pub(crate) fn report_secret(&self, event: &Envelope) {
+        if let Some(hints) = self.secret_hints.as_ref().filter(|_| secret::is_secret(event)) {
+            // This fails only if the service has stopped.
+            let _ = hints.send(event.context.event_id);
+        }
     }
 
     /// Returns `None` if the consumer has not chosen.
@@ -418,6 +444,7 @@ impl Default for Config {
             dropped_types: BTreeSet::new(),
             aggregates: None,
             peers_connected: None,
+            secret_hints: None,
             retries: RetryPolicy::default(),
             upgrade_retry_interval: Duration::from_mins(1),
             parks_unknown_types: false,

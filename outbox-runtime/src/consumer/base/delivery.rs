@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::key::{FromAggregateId, KeyError};
-use crate::event::{COMMAND_HEADER, Envelope, Headers, OrderingKey};
+use crate::event::{COMMAND_HEADER, Envelope, Headers, OrderingKey, secret};
 
 /// Metadata about the event that a handler is processing. Cheap to clone.
 ///
@@ -19,21 +19,29 @@ use crate::event::{COMMAND_HEADER, Envelope, Headers, OrderingKey};
 #[doc(alias("message context", "ConsumeContext"))]
 pub struct Delivery {
     event: Arc<Envelope>,
+    /// The event without its secrets, if it has any that this reader must not see.
+    cleared: Option<Arc<Envelope>>,
     consumer: Arc<str>,
     attempt: u32,
 }
 
 impl Delivery {
     pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
-        Self { event, consumer, attempt }
+        Self { event, cleared: None, consumer, attempt }
+    }
+
+    /// Hides the event's secrets from application code.
+    pub(crate) fn without_secrets(self) -> Self {
+        Self { cleared: Some(Arc::new(secret::cleared(&self.event).into_owned())), ..self }
     }
 
     /// Returns the event without upcasting, so that [middleware](crate::consumer::ConsumerBuilder::middleware) can
     /// decode it.
     pub fn envelope(&self) -> &Envelope {
-        &self.event
+        self.cleared.as_ref().unwrap_or(&self.event)
     }
 
+    /// Returns the event as it has arrived or is parked. Pass only the [`envelope`](Self::envelope) to handlers.
     pub(crate) fn event(&self) -> &Arc<Envelope> {
         &self.event
     }
@@ -44,6 +52,12 @@ impl Delivery {
     /// [chooses](crate::consumer::ConsumerBuilder::effects_for_erased_events) whether its effects run.
     pub fn is_erased(&self) -> bool {
         self.event.is_erased()
+    }
+
+    /// Returns whether a field in `#[event(secret(…))]` has lost its value, because it was cleared from the log or
+    /// this reader does not receive it.
+    pub fn is_secret_cleared(&self) -> bool {
+        secret::has_lost_secret(self.headers())
     }
 
     /// Returns the event's ID, which is the same for every delivery and attempt.
@@ -107,7 +121,7 @@ impl Delivery {
     /// Returns the event's headers. For a [foreign event](crate::consumer::ConsumerBuilder::accept_foreign_events),
     /// these are its CloudEvents attributes, including the original `id` and `source`.
     pub fn headers(&self) -> &Headers {
-        &self.event.context.headers
+        &self.envelope().context.headers
     }
 
     /// Returns the ID of the saga command that this event is, or results from.

@@ -16,7 +16,8 @@ pub enum EffectOutcome<T> {
     /// The closure has returned this value.
     Completed(T),
     /// The consumer [skips](crate::consumer::ConsumerBuilder::skip_effects_for_erased_events) this erased event, or an
-    /// [erasure](crate::event::Erased) has cleared the result of one of the event's steps.
+    /// [erasure](crate::event::Erased) has cleared the result of one of the event's steps. Also if the closure did not
+    /// run because the event's [secret](crate::Delivery::is_secret_cleared) was already cleared.
     Erased,
     /// The closure did not run because `outbox mark-copy` has marked the database as a copy.
     DatabaseCopy,

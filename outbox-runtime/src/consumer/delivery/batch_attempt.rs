@@ -120,7 +120,7 @@ impl<'a> BatchAttempt<'a> {
         for events in groups {
             let mut group = Vec::with_capacity(events.len());
             for event in events {
-                let delivery = Delivery::new(Arc::clone(&event), Arc::clone(&self.instance.name), 1);
+                let delivery = self.instance.delivery(Arc::clone(&event), 1);
                 if let Some(call) = &mut batch_call
                     && self.processor.handlers().collect(call, &delivery).map_err(|_| BatchError::Failed)?
                         == Handling::Accepted
@@ -160,7 +160,7 @@ impl<'a> BatchAttempt<'a> {
                 tracing::debug!(consumer, size, "batch is too slow; processing its events separately");
                 break;
             }
-            let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
+            let delivery = self.instance.delivery(event, 1);
             let Some(outcome) = self.handle_in_batch(tx, &delivery).await else {
                 self.instance.default_batches().record_failure();
                 return Err(BatchError::Failed);

@@ -34,7 +34,7 @@ pub(super) struct Collected<E> {
 
 impl<E: EventSet + Send + 'static> Collect for Collected<E> {
     fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError> {
-        self.events.extend(with_deliveries(E::decode(delivery.event())?, delivery));
+        self.events.extend(with_deliveries(E::decode(delivery.envelope())?, delivery));
         Ok(())
     }
 

@@ -305,7 +305,7 @@ impl Handlers {
         delivery: &Delivery,
         context: &Arc<EffectContext>,
     ) -> Result<EffectOutcomes, Failure> {
-        let event: &Envelope = delivery.event();
+        let event: &Envelope = delivery.envelope();
         let future = async {
             let mut outcomes = EffectOutcomes::default();
             for (index, prepare) in self.effects.iter().enumerate() {
@@ -337,7 +337,7 @@ impl Handlers {
         effects: EffectOutcomes,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
-        let event: &Envelope = delivery.event();
+        let event: &Envelope = delivery.envelope();
         let context = &event.context;
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
@@ -362,14 +362,14 @@ impl Handlers {
         let mut handling = Handling::UnknownType;
         let mut calls = Vec::new();
         for prepare in &self.on_event {
-            let (result, parts) = self.classify(prepare(delivery.event()))?;
+            let (result, parts) = self.classify(prepare(delivery.envelope()))?;
             handling = handling.max(result);
             calls.extend(parts);
         }
         // An event that only has effects still counts as handled.
         for prepare in &self.effects {
             if handling != Handling::Accepted {
-                handling = handling.max(self.classify(prepare(delivery.event()))?.0);
+                handling = handling.max(self.classify(prepare(delivery.envelope()))?.0);
             }
         }
         if !calls.is_empty() {

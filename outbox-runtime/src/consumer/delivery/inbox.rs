@@ -32,9 +32,11 @@ use crate::{
         },
     },
     db::{StoreError, Tx},
-    event::{Envelope, ErrorKind, SKIPPED_EVENT, StoredError, UNREADABLE_EVENT, is_erasure, stands_for_erasure},
+    event::{
+        Envelope, ErrorKind, SKIPPED_EVENT, StoredError, UNREADABLE_EVENT, is_erasure, secret, stands_for_erasure,
+    },
     store::inbox::{
-        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange,
+        Evidence, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, aggregate_key_of, batch::EventRange, secrets,
         unhandled_type,
     },
     telemetry::chain,
@@ -154,6 +156,11 @@ impl<'a> InboxTx<'a> {
             // Finding one schedules an erasure pass for what the attempt has stored.
             if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_))) {
                 self.store.erasures.erased_copy(self.tx, attempted).await?;
+                // Likewise, the attempt may have stored an error or a response after another one has cleared them.
+                let event_id = attempted.context.event_id;
+                if secret::is_secret(attempted) && self.store.processed.contains(self.tx, event_id).await? {
+                    secrets::clear_copies(self.tx, &self.instance.name, event_id).await?;
+                }
             }
             // A newer occurrence can also arrive between a failed attempt and the record of its failure.
             let event = match item {
@@ -254,7 +261,7 @@ impl<'a> InboxTx<'a> {
             }
             let only_effects = rejection.is_none();
             tracing::warn!(consumer, %event_id, only_effects, "omitting an event of an erased aggregate");
-            self.store.erasures.omit(self.tx, &ready.event, only_effects).await
+            self.store.erasures.omit(self.tx, &ready.event, only_effects).await.map(drop)
         })
     }
 

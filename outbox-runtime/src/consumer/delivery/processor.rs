@@ -58,9 +58,13 @@ use crate::{
     },
     event::{
         ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to,
+        secret,
     },
     fault::{FaultPoint, reach},
-    store::inbox::record::{MAX_WAIT, Record, Wait},
+    store::inbox::{
+        record::{MAX_WAIT, Record, Wait},
+        secrets,
+    },
     telemetry::span,
 };
 
@@ -103,8 +107,12 @@ pub(super) enum SpecialCase {
     Unhandled,
     /// It is erased, and would otherwise run effects or start a saga.
     OmittedEffects,
+    /// Its secret is gone, so any effects are omitted, and verification reports it.
+    LostSecret,
     /// Its effects run first unless they are omitted, and their handlers get the outcomes.
     Effects,
+    /// It has secrets, which the errors and responses of its attempts may quote.
+    Secret,
     /// It clears the inbox's copies. If it was parked, earlier events may have stored errors and responses since.
     Erasure,
 }
@@ -176,7 +184,12 @@ impl Processor {
             () = self.instance.shutdown.cancelled(), if is_new => return Err(Abort::Shutdown.into()),
         };
         let preparation = match self.run_transaction(item, prior, connection).await? {
-            Ending::Commit(outcome) => return Ok(outcome),
+            Ending::Commit(outcome) => {
+                if let WorkItem::Delivery(event) | WorkItem::Postponed(event) = item {
+                    self.instance.config.report_secret(event);
+                }
+                return Ok(outcome);
+            }
             Ending::Prepare(preparation) | Ending::Claim(preparation) => preparation,
         };
         match preparation {
@@ -405,7 +418,7 @@ impl Processor {
             store.occurrences.clear_failing(tx, &event.context).await?;
         }
         let event_id = event.context.event_id;
-        let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
+        let delivery = self.instance.delivery(Arc::clone(event), attempt);
         let mut effects = EffectOutcomes::default();
         for case in self.special_cases(event) {
             match case {
@@ -439,6 +452,17 @@ impl Processor {
                     }
                 }
                 SpecialCase::OmittedEffects => inbox.omit(ready, None).await?,
+                SpecialCase::LostSecret => {
+                    store.processed.mark_unhandled(tx, &event.event_type, event_id).await?;
+                    // An operator may have queued it again, although its handlers have run.
+                    if !store.erasures.omit(tx, event, true).await? {
+                        let info = AttemptInfo::new(event, attempt);
+                        let continuity = ready.continuity(&self.instance);
+                        return Ok(Ending::Commit(Outcome::Unhandled { info, more_due, continuity }));
+                    }
+                    tracing::warn!(consumer = &**name, %event_id, "event has lost its secret; omitting any effects");
+                }
+                SpecialCase::Secret => secrets::clear_copies(tx, name, event_id).await?,
                 SpecialCase::Effects => {
                     let Some(outcomes) = self.effect_outcomes(tx, &delivery, prior).await? else {
                         let info = AttemptInfo::new(event, attempt);
@@ -467,7 +491,7 @@ impl Processor {
         prior: &PriorAttempt,
     ) -> Result<Option<EffectOutcomes>, AttemptError> {
         let event = delivery.event();
-        if self.instance.config.omits_effects(event) {
+        if self.instance.config.omits_effects(event) || self.instance.config.lacks_secret(event) {
             return Ok(Some(self.handlers.same_outcomes(&EffectOutcome::Erased)));
         }
         if copy::is_enabled() {
@@ -521,8 +545,12 @@ impl Processor {
         }
         if config.omits_effects(event) && (has_effects || sagas.iter().any(|saga| saga.is_started_by(event))) {
             cases.push(SpecialCase::OmittedEffects);
+        } else if interest == Interest::Handled && config.lacks_secret(event) {
+            cases.push(SpecialCase::LostSecret);
         }
         cases.extend(has_effects.then_some(SpecialCase::Effects));
+        let has_secrets = interest != Interest::Unhandled && !config.hides_secrets(event) && secret::is_secret(event);
+        cases.extend(has_secrets.then_some(SpecialCase::Secret));
         cases.extend(is_erasure(event).then_some(SpecialCase::Erasure));
         cases
     }

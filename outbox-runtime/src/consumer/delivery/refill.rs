@@ -23,7 +23,6 @@ use crate::{
         base::{
             arrival,
             config::MAX_BATCH_SIZE,
-            delivery::Delivery,
             outcome::EffectOutcomes,
             types::{
                 Abort, AggregateKey, AttemptError, AttemptInfo, Continuity, Failure, Outcome, PriorAttempt, WorkItem,
@@ -204,7 +203,7 @@ impl<'a> Refill<'a> {
             return Err(AttemptError::Abort(Abort::Shutdown));
         }
         let attempt = self.attempt(event);
-        let delivery = Delivery::new(Arc::clone(event), Arc::clone(name), attempt);
+        let delivery = self.instance.delivery(Arc::clone(event), attempt);
         let span = span::deliver(&event.context, &event.event_type, attempt, name);
         tx.share();
         let handlers = self.processor.handle(tx, &delivery, EffectOutcomes::default(), more_due, continuity);

@@ -18,6 +18,7 @@ use crate::{
         calls::Calls,
         config::Config,
         default_batches::DefaultBatches,
+        delivery::Delivery,
         memory::MemoryBudget,
         saga::AnySagaRunner,
         status::StatusReporter,
@@ -25,7 +26,7 @@ use crate::{
         types::Abort,
     },
     db::{PoolShare, Schemas, StoreError, autocommit},
-    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER},
+    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER, secret},
     store::inbox::{
         Inbox,
         record::{BEGINNING, Record, Stage},
@@ -106,6 +107,13 @@ pub(crate) struct Instance {
 }
 
 impl Instance {
+    /// Returns what application code receives of `event`.
+    pub(crate) fn delivery(&self, event: Arc<Envelope>, attempt: u32) -> Delivery {
+        let is_hidden = secret::is_secret(&event) && self.config.hides_secrets(&event);
+        let delivery = Delivery::new(event, Arc::clone(&self.name), attempt);
+        if is_hidden { delivery.without_secrets() } else { delivery }
+    }
+
     pub(crate) fn suspects(&self) -> MutexGuard<'_, Suspects> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sea_orm::{DbErr, QueryResult};
-use serde_json::{Map, Value, value::RawValue};
+use serde_json::{Map, Value, json, value::RawValue};
 
 use crate::{db::Row as _, event::Envelope};
 
@@ -33,6 +33,22 @@ pub(super) fn decode(json: Value) -> Result<Envelope, String> {
 /// Decodes the `envelope` column.
 pub(crate) fn from_row(row: &QueryResult) -> Result<Envelope, String> {
     decode(row.get("envelope").map_err(|error| error.to_string())?)
+}
+
+/// Returns a stored envelope after `edit`, or `None` if the column is `NULL`. Anything else loses its content.
+pub(super) fn rewrite_column(
+    row: &QueryResult,
+    column: &str,
+    edit: &dyn Fn(&mut Envelope),
+) -> Result<Option<Value>, DbErr> {
+    match row.get::<Option<Value>>(column).map(|json| json.map(decode)) {
+        Ok(None) => Ok(None),
+        Ok(Some(Ok(mut event))) => {
+            edit(&mut event);
+            encode(&event).map(Some)
+        }
+        Ok(Some(Err(_))) | Err(_) => Ok(Some(json!([null]))),
+    }
 }
 
 /// Decodes the text of either form written by [`encode`], and passes the payload's JSON text to `parse_payload`.

@@ -9,7 +9,6 @@
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use serde::Serialize;
-use serde_json::json;
 use uuid::Uuid;
 
 use super::{
@@ -25,7 +24,7 @@ const PASS_DELAY_MILLIS: &str = "300000";
 
 const OMISSIONS: &str = "SELECT event_id, event_type, only_effects, in_doubt FROM outbox_consumer_omissions";
 
-/// An event of an erased aggregate that a consumer has not fully applied.
+/// An event that a consumer has not fully applied, because its aggregate was erased or its secret was cleared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, FromRow)]
 #[non_exhaustive]
 pub struct Omission {
@@ -289,12 +288,12 @@ impl Erasures {
         Ok(event.is_erased() || db.query_one_raw(self.aggregate_statement(sql, event, [])).await?.is_some())
     }
 
-    /// Records an [`Omission`]. Requires the position lock.
-    pub(crate) async fn omit(&self, tx: &Tx, event: &Envelope, only_effects: bool) -> Result<(), DbErr> {
+    /// Records an [`Omission`]. Returns `false` if it is already recorded. Requires the position lock.
+    pub(crate) async fn omit(&self, tx: &Tx, event: &Envelope, only_effects: bool) -> Result<bool, DbErr> {
         let context = &event.context;
         let sql = format!("{OMISSIONS} WHERE consumer_name = $1 AND event_id = $2 AND only_effects = $3");
         if tx.query_one_raw(self.scope.event_statement(sql, context.event_id, [only_effects.into()])).await?.is_some() {
-            return Ok(());
+            return Ok(false);
         }
         let sql = "SELECT 1 FROM outbox_consumer_effects
                    WHERE consumer_name = $1 AND event_id = $2 AND state IN ('started', 'unknown') LIMIT 1";
@@ -307,7 +306,7 @@ impl Erasures {
             .value("aggregate_sequence", context.aggregate_sequence)
             .value("event_type", event.event_type.clone())
             .value("in_doubt", in_doubt);
-        tx.execute_raw(entry.build("")).await.map(drop)
+        tx.execute_raw(entry.build("")).await.map(|_| true)
     }
 
     /// Deletes the omissions of the events that a rebuild applies again.
@@ -450,14 +449,6 @@ impl Erasures {
     }
 }
 
-/// Returns the erased form of a stored envelope, or `None` if the column is `NULL`. Anything else loses its content.
 fn erase_column(row: &QueryResult, column: &str, erased: &Erased) -> Result<Option<serde_json::Value>, DbErr> {
-    match row.get::<Option<serde_json::Value>>(column).map(|json| json.map(envelope::decode)) {
-        Ok(None) => Ok(None),
-        Ok(Some(Ok(mut event))) => {
-            erase_copy(&mut event, erased);
-            envelope::encode(&event).map(Some)
-        }
-        Ok(Some(Err(_))) | Err(_) => Ok(Some(json!([null]))),
-    }
+    envelope::rewrite_column(row, column, &|event| erase_copy(event, erased))
 }

@@ -65,6 +65,7 @@ pub(crate) mod saga_buffer;
 #[cfg_attr(not(feature = "sagas"), allow(dead_code, unreachable_pub, reason = "erasure and diagnostics use a part"))]
 pub(crate) mod sagas;
 mod scope;
+pub(crate) mod secrets;
 pub(crate) mod states;
 pub(crate) mod tables;
 pub(crate) mod unhandled;

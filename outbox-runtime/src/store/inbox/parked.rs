@@ -1,6 +1,6 @@
 //! Events that a consumer has acknowledged but cannot apply yet (`outbox_consumer_parked`).
 
-use std::{collections::HashSet, sync::OnceLock, time::Duration};
+use std::{borrow::Cow, collections::HashSet, sync::OnceLock, time::Duration};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
@@ -15,7 +15,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, Subquery, TxError, autocommit, begin,
         dialect::mysql, read_committed,
     },
-    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, StoredError, reply_to},
+    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, MISSED_HEADER, StoredError, reply_to, secret},
 };
 
 /// Why an event is parked.
@@ -121,11 +121,13 @@ pub(crate) struct ParkedEvents {
     /// Identifies the event types and versions that this instance can apply.
     release: Option<i64>,
     started_at: OnceLock<DateTime<Utc>>,
+    /// Whether the consumer is a read model, whose copies need no secrets.
+    pub(crate) clears_secrets: bool,
 }
 
 impl ParkedEvents {
     pub(super) fn new(scope: ConsumerScope, order: RetryOrder) -> Self {
-        Self { scope, order, release: None, started_at: OnceLock::new() }
+        Self { scope, order, release: None, started_at: OnceLock::new(), clears_secrets: false }
     }
 
     pub(super) fn for_release(self, release: i64) -> Self {
@@ -180,7 +182,8 @@ impl ParkedEvents {
         event: &Envelope,
         state: &ParkState,
     ) -> Result<bool, DbErr> {
-        let row = Self::with_event(self.row(event.context.event_id, state), event)?
+        let row = self
+            .with_event(self.row(event.context.event_id, state), event)?
             .value("declined_by", self.declining(state));
         Ok(tx.execute_raw(row.unless_present(&["consumer_name", "event_id"])).await?.rows_affected() == 1)
     }
@@ -203,7 +206,7 @@ impl ParkedEvents {
                         .value("event_id", dialect.uuid(event.context.event_id))
                         .expr("reason", "'behind_parked'")
                         .expr("attempt_count", "0");
-                    insert = Self::with_event(row, event)?;
+                    insert = self.with_event(row, event)?;
                 }
                 tx.execute_raw(insert.build("")).await?;
                 events = rest;
@@ -227,7 +230,15 @@ impl ParkedEvents {
             .collect())
     }
 
-    fn with_event(row: Insert, event: &Envelope) -> Result<Insert, DbErr> {
+    fn with_event(&self, row: Insert, event: &Envelope) -> Result<Insert, DbErr> {
+        let mut event = Cow::Borrowed(event);
+        if secret::is_secret(&event) {
+            // The header lets a tool find the secrets without the event's struct. Any problem remains for the clearing.
+            let _ = secret::mark(event.to_mut());
+            if self.clears_secrets {
+                secret::clear(event.to_mut());
+            }
+        }
         let context = &event.context;
         // No saga reads a type that the column cannot store.
         let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
@@ -237,7 +248,7 @@ impl ParkedEvents {
             .value("aggregate_type", &context.aggregate_type)
             .value("aggregate_id", &context.aggregate_id)
             .value("aggregate_sequence", context.aggregate_sequence)
-            .value("envelope", envelope::encode(event)?)
+            .value("envelope", envelope::encode(&event)?)
             .value("ordering_key", context.ordering_key().to_string())
             .value("event_type", is_storable.then(|| event.event_type.clone()))
             .value("supersedable", context.headers.contains_key(MISSED_HEADER))

@@ -14,13 +14,14 @@ use super::{
     processed::ProcessedEvents,
     registry,
     scope::{ConsumerScope, aggregate_key, parked_for},
+    secrets,
 };
 use crate::{
     db::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
         read_committed,
     },
-    event::{ANY_EVENT_TYPE, ERASED_TEXT, Envelope},
+    event::{ANY_EVENT_TYPE, ERASED_TEXT, Envelope, secret},
     store::{parked_event::Reason, parked_selection::ParkedSelection, preview},
 };
 
@@ -410,7 +411,11 @@ impl ParkedRepair {
                 let id = params.bind(dialect.uuid(event_id));
                 format!("SELECT {row} FROM outbox_consumer_parked WHERE consumer_name = {name} AND event_id = {id}")
             });
-        self.tx.execute_raw(insert).await.map(drop)
+        self.tx.execute_raw(insert).await?;
+        if matches!(kind, "skip" | "discard") && self.row.envelope.as_ref().is_ok_and(secret::is_secret) {
+            secrets::clear_copies(&self.tx, consumer, event_id).await?;
+        }
+        Ok(())
     }
 
     fn parked(&self) -> ParkedEvents {

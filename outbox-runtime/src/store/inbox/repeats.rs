@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     db::{Decode as _, FromRow, Row as _, StoreError, autocommit},
-    event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy},
+    event::{ERASED_TEXT, Envelope, Erased, Payload as _, erase_copy, secret},
     store::preview,
 };
 
@@ -143,7 +143,9 @@ impl ConsumerReplacement {
 }
 
 fn preview_replacement(row: &QueryResult) -> Option<Envelope> {
-    envelope::decode_with(&row.get::<String>("envelope").ok()?, preview::parse).ok()
+    let mut event = envelope::decode_with(&row.get::<String>("envelope").ok()?, preview::parse).ok()?;
+    secret::clear(&mut event);
+    Some(event)
 }
 
 /// Erases `event` with those of `markers` that concern its aggregate. Returns whether there are any.

@@ -103,7 +103,8 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
         return Ok(false);
     }
     let erasures = Erasures::new(scope.clone());
-    let parked = ParkedEvents::new(scope.clone(), RetryOrder::Sequence);
+    let mut parked = ParkedEvents::new(scope.clone(), RetryOrder::Sequence);
+    parked.clears_secrets = record.is_read_model();
     if is_erasure(event) {
         erasures.apply(tx, event).await?;
         // As in a delivery, an erasure must not begin a filtered sequence.

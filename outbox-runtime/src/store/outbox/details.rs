@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::{
     db::{Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
-    event::redacted,
+    event::{redacted, secret},
     store::preview,
 };
 
@@ -32,7 +32,7 @@ pub struct EventDetails {
     pub event_type: String,
     /// Schema version of `payload`.
     pub schema_version: i32,
-    /// The original payload, even if the event was repaired.
+    /// The original payload, even if the event was repaired. Secret fields are empty.
     #[debug("{}", redacted(event_type, u16::try_from(*schema_version).unwrap_or(0), payload))]
     #[row(try_with = decode_payload)]
     pub payload: serde_json::Value,
@@ -88,10 +88,21 @@ pub(crate) async fn load(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
          WHERE e.event_id = $1"
     );
     let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
-    row.decode::<EventDetails>().map_err(|error| StoreError::Corrupt {
+    let details = row.decode::<EventDetails>().map_err(|error| StoreError::Corrupt {
         table: "outbox_events",
         found: format!("failed to decode event {event_id}: {error}"),
-    })
+    })?;
+    Ok(details.map(without_secrets))
+}
+
+fn without_secrets(mut event: EventDetails) -> EventDetails {
+    let headers = serde_json::from_value(event.headers.clone()).unwrap_or_default();
+    let replacement = event.repair.as_mut().filter(|repair| repair.kind == "replace");
+    let replacement = replacement.and_then(|repair| repair.schema_version.zip(repair.payload.as_mut()));
+    for (version, payload) in replacement.into_iter().chain([(event.schema_version, &mut event.payload)]) {
+        secret::clear_payload(&event.event_type, u16::try_from(version).unwrap_or(0), &headers, payload);
+    }
+    event
 }
 
 fn decode_repair(row: &QueryResult) -> Result<Option<RepairDetails>, DbErr> {

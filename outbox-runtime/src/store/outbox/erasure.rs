@@ -1,4 +1,4 @@
-//! Erases one aggregate's sensitive data from the producer's tables. This is the only code that updates the log.
+//! Erases one aggregate's sensitive data from the producer's tables.
 //!
 //! A person can ask for their data to be deleted after it has reached the log and several consumers. Encrypting it with
 //! one key per person would require a key store in every consumer. An erasure instead overwrites the log, and appends a

@@ -308,7 +308,7 @@ pub(super) fn header_value(dialect: Dialect, name: &str) -> String {
     header_of(dialect, "o", name)
 }
 
-fn header_of(dialect: Dialect, event: &str, name: &str) -> String {
+pub(crate) fn header_of(dialect: Dialect, event: &str, name: &str) -> String {
     let extract = format!(r#"json_extract({event}.headers, '$."{name}"')"#);
     match dialect {
         Dialect::Postgres => format!("{event}.headers ->> '{name}'"),

@@ -4,7 +4,7 @@
 //! through `store/stepping.rs`. Before you change a table, consider each of its writers below.
 //! *Appends* include saves, fired timers, erasure markers and the SQL function `outbox_append`.
 //!
-//! - `outbox_events` is the log. Appends insert, erasures update, and cleanup deletes.
+//! - `outbox_events` is the log. Appends insert, erasures and the clearing of secrets update, and cleanup deletes.
 //! - `outbox_pending` is the queue. Appends insert, as does leaving the Debezium mode. Relays flag and delete rows.
 //!   Feed writers delete them, or mark them if a relay also publishes. Operators delete them when they retire a relay.
 //! - `outbox_sequences` has the last number of each sequence. Appends, changes to timers and `admin::copy_sequence`
@@ -31,7 +31,7 @@
 //! - `outbox_audit` has the history of repairs and erasures. Operators and erasures write it.
 //! - `outbox_published` has late publications. Relays insert, and cleanup deletes.
 //! - `outbox_expired` has the newest deleted event of each type. Cleanup writes it.
-//! - `outbox_cleanup_leases` has the lease that cleanup takes.
+//! - `outbox_cleanup_leases` has the lease that cleanup takes, and the progress of the scan for secrets.
 //! - `outbox_retentions` has the retentions of services without a relay. Each such service writes its own.
 //! - `outbox_feed` has batches of event IDs. The database transport appends and trims. Replays, halted projections and
 //!   a relay with `beside_feed` also append.
@@ -82,6 +82,7 @@ pub(crate) mod repair;
 pub(crate) mod replays;
 pub(crate) mod route;
 pub(crate) mod search;
+pub(crate) mod secrets;
 pub(crate) mod segments;
 pub(crate) mod subscriptions;
 pub(crate) mod tenants;

@@ -12,7 +12,7 @@ use crate::{
         Decode as _, Dialect, FromRow, Insert, Row as _, StoreError, TransactionGuard, TxError, autocommit, begin,
         read_committed,
     },
-    event::{Envelope, Headers, StoredError, TENANT_HEADER, headers::tenant_of},
+    event::{Envelope, Headers, StoredError, TENANT_HEADER, headers::tenant_of, secret},
     store::{
         parked_event::ParkedEvent,
         parked_selection::{ParkedSelection, TRACKED_TYPE},
@@ -29,14 +29,19 @@ pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
 pub(crate) async fn content(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Envelope>, StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
-        "SELECT e.event_type, COALESCE(r.schema_version, e.schema_version) AS schema_version, {} AS payload
+        "SELECT e.event_type, COALESCE(r.schema_version, e.schema_version) AS schema_version, {} AS payload,
+           {} AS headers
          FROM outbox_events e LEFT JOIN outbox_repairs r ON r.event_id = e.event_id WHERE e.event_id = $1",
-        preview::as_text(dialect, "COALESCE(r.payload, e.payload)")
+        preview::as_text(dialect, "COALESCE(r.payload, e.payload)"),
+        preview::as_text(dialect, "e.headers")
     );
     let select = dialect.statement(sql, [dialect.uuid(event_id)]);
-    let row: Option<(String, u16, String)> = autocommit::fetch_optional(db, &select).await?;
-    let Some((event_type, version, text)) = row else { return Ok(None) };
-    Ok(preview::parse(&text).ok().map(|payload| Envelope::new(event_type, version, payload)))
+    let Some(row) = autocommit::query_one(db, &select).await? else { return Ok(None) };
+    let (event_type, version, text) = <(String, u16, String)>::from_row(&row)?;
+    let headers: String = row.get("headers")?;
+    let Ok(mut payload) = preview::parse(&text) else { return Ok(None) };
+    secret::clear_payload(&event_type, version, &serde_json::from_str(&headers).unwrap_or_default(), &mut payload);
+    Ok(Some(Envelope::new(event_type, version, payload)))
 }
 
 /// Returns the IDs of all skipped and replaced events.

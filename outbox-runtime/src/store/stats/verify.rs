@@ -17,13 +17,16 @@ use crate::{
         autocommit::{self, Plan},
         dialect::{json_list, millis, mysql},
     },
+    event::secret,
     store::{
         inbox::{
             after_name,
             instances::{HEARTBEAT_TIMEOUT, last_beat},
             parse_key,
         },
+        outbox::log::header_of,
         outbox::route::Route,
+        preview::as_text,
     },
 };
 
@@ -88,6 +91,13 @@ pub(crate) struct Logged {
     /// Equal to `recorded_at` unless the publication was recorded.
     pub(crate) published_at: DateTime<Utc>,
     pub(crate) is_pending: bool,
+    #[row(try_with = has_lost_secret)]
+    pub(crate) has_lost_secret: bool,
+}
+
+fn has_lost_secret(row: &QueryResult) -> Result<bool, DbErr> {
+    let headers = row.get::<Option<String>>("cleared_headers")?.and_then(|text| serde_json::from_str(&text).ok());
+    Ok(headers.is_some_and(|headers| secret::has_lost_secret(&headers)))
 }
 
 /// Returns each event that is in the log, with the state of its publication through `route`.
@@ -98,14 +108,18 @@ pub(crate) async fn logged(
     name: &str,
     events: &[Numbered],
 ) -> Result<Vec<Option<Logged>>, StoreError> {
+    let dialect = Dialect::of(db)?;
     let published_at = match route {
         Route::Feed => "NULL",
         Route::Relay => "(SELECT u.published_at FROM outbox_published u WHERE u.event_id = e.event_id)",
     };
     let columns = format!(
         "e.producer_id, e.event_id, e.event_type, e.occurred_at, e.recorded_at,
-         COALESCE({published_at}, e.recorded_at) AS published_at, {} AS is_pending",
-        route.is_pending("e.event_id")
+         COALESCE({published_at}, e.recorded_at) AS published_at, {} AS is_pending,
+         CASE WHEN {} IS NOT NULL THEN {} END AS cleared_headers",
+        route.is_pending("e.event_id"),
+        header_of(dialect, "e", secret::CLEARED_HEADER),
+        as_text(dialect, "e.headers")
     );
     let join = "outbox_events e ON e.sequence_name = $1 AND e.sequence_id = j.k AND e.aggregate_sequence = j.s";
     let found = look_up::<Logged>(db, name, events, &columns, join).await?;

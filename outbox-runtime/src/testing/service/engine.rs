@@ -39,8 +39,9 @@ use crate::{
     clock::{self, test_clock::TestClock},
     consumer::{instance::shared::Instance, stepping::stepper::Mode},
     db::StoreError,
-    event::Envelope,
+    event::{Envelope, secret},
     recurring::Runner,
+    retention::{CleanupConfig, secrets::Sweeper},
     seed,
     service::{Blueprint, start_runner},
     store::stepping::{self, Deadline},
@@ -489,7 +490,7 @@ impl Engine {
         times.into_iter().filter(|time| *time > now).min()
     }
 
-    /// Stores what the next deployment and the functions of `admin` need to know.
+    /// Stores what the next deployment and the functions of `admin` need to know, and clears the secrets that are due.
     async fn store_progress(&self) -> Result<(), StoreError> {
         for worker in &self.workers {
             if let Some(feed) = worker.feed()
@@ -498,6 +499,11 @@ impl Engine {
                 outbox.acknowledge(feed.subscription, worker.position()).await?;
             }
             worker.stepper().maintain(worker.is_drained()).await?;
+        }
+        for outbox in self.outboxes.iter().filter(|_| !secret::linked_types().is_empty()) {
+            let instances = self.workers.iter().map(Worker::instance);
+            let inboxes = instances.map(|instance| (instance.name.to_string(), instance.db.clone())).collect();
+            Box::pin(Sweeper::new(outbox.db().clone(), inboxes, CleanupConfig::default()).run_once()).await?;
         }
         Ok(())
     }

@@ -306,6 +306,11 @@ impl Record {
         self.is_projection() || self.is_index()
     }
 
+    /// Returns whether the handlers get the secret fields of `event_type`. A handler of every type does not.
+    pub(crate) fn receives_secrets(&self, event_type: &str) -> bool {
+        !self.is_read_model() && self.coverage.event_types().contains_key(event_type)
+    }
+
     /// Makes an index send all of its documents, starting with the first even if a fill is unfinished.
     pub(crate) fn begin_fill(&mut self) {
         self.index.set_fill(Some(Fill::default()));
