@@ -56,6 +56,8 @@ pub mod event;
 #[cfg(feature = "_database")]
 mod fault;
 #[cfg(feature = "_database")]
+pub mod job;
+#[cfg(feature = "_database")]
 pub mod notify;
 pub mod prelude;
 #[cfg(feature = "_database")]

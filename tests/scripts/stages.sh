@@ -457,7 +457,7 @@ stage_features() {
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo_test --quiet -p orders-contracts -p versioning
   # The dashboard and the CLI below check `catalogue`, and each database without the feature that it is paired with here.
-  for features in sqlite postgres,metrics,bigdecimal,rust_decimal mysql,opentelemetry,schema-lock postgres,testing; do
+  for features in sqlite postgres,cron,metrics,bigdecimal,rust_decimal mysql,opentelemetry,schema-lock postgres,testing; do
     echo "$features,relay,sagas"
     cargo clippy --quiet -p outbox-runtime --features "$features,relay,sagas" -- -D warnings
   done

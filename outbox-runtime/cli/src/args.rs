@@ -23,6 +23,7 @@ use super::{
     debezium::DebeziumCommand,
     erase::{EraseArgs, ErasuresArgs},
     events::EventsCommand,
+    jobs::JobsCommand,
     migrate::{Part, SqlDialect},
     options::{LogFormat, ModeArgs, RepairArgs, configure_ids, example, ignored_yes},
     parked::ParkedCommand,
@@ -226,6 +227,9 @@ pub(super) enum DatabaseCommand {
     /// Inspect the event log
     #[command(subcommand)]
     Events(EventsCommand),
+    /// List, run and remove jobs
+    #[command(subcommand)]
+    Jobs(JobsCommand),
     /// List, cancel and fire timers
     #[command(subcommand)]
     Timers(TimersCommand),

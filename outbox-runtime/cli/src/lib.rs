@@ -38,6 +38,7 @@ mod doctor;
 mod erase;
 mod error;
 mod events;
+mod jobs;
 mod local_types;
 mod locked_schema;
 mod migrate;

@@ -25,7 +25,7 @@ use super::{
     debezium, doctor, erase,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE},
     events::{self, EventsCommand},
-    local_types, migrate, names,
+    jobs, local_types, migrate, names,
     options::LogFormat,
     output::{Output, escape, sanitize},
     owner,
@@ -314,6 +314,7 @@ async fn execute_on(
             return Ok(None);
         }
         DatabaseCommand::Events(command) => events::run(db, command, err).await?,
+        DatabaseCommand::Jobs(command) => jobs::run(db, command).await?,
         DatabaseCommand::Timers(command) => timers::run(db, command, cli.log_format).await?,
         DatabaseCommand::Consumers(command) => consumers::run(db, command).await?,
         DatabaseCommand::Parked(command) => parked::run(db, command).await?,
@@ -386,6 +387,7 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
         DatabaseCommand::Consumers(ConsumersCommand::ResetPositions { outboxes, .. }) if outboxes.is_empty() => {
             vec![Schema::Inbox, Schema::Outbox]
         }
+        DatabaseCommand::Jobs(_) => vec![Schema::Inbox, Schema::Outbox],
         Saga(_) | Verify(_) | DatabaseCommand::Consumers(_) => vec![Schema::Inbox],
         Status | Top { .. } | Events(EventsCommand::Check { .. }) | DatabaseCommand::MarkCopy { .. } => {
             admin::unstable::installed_schemas(db).await?

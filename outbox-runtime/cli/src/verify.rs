@@ -271,6 +271,7 @@ fn explain(state: EventState, report: &Report) -> &'static str {
             "no evidence remains of whether they were applied. First check the consumer's data, or correct it with \
              snapshot events. Then use --accept-loss --reason TEXT"
         }
+        EventState::GivenUp => "failed, and handled by `on_give_up` instead. This is not a loss",
         _ => "",
     }
 }

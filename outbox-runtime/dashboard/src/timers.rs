@@ -1,4 +1,4 @@
-//! Listing, cancelling and firing timers.
+//! Listing, cancelling and firing timers, and running jobs.
 
 use axum::{
     Extension, Form,
@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{
         AdminError, Schema,
         repair::Target,
-        unstable::{StoredError, redacted_error, spelling, timers},
+        unstable::{StoredError, jobs, redacted_error, spelling, timers},
     },
     aggregate::Timer,
 };
@@ -64,7 +64,7 @@ fn timer_table(context: &Context, timers: &[Timer], visibility: Visibility) -> M
             tr {
                 td {
                     a href=(url("timer", &[("id", &timer.timer_id.to_string())])) { (timer.name) }
-                    @if timer.is_recurring { " (recurring)" }
+                    @if jobs::is_job(timer) { " (job)" } @else if timer.is_recurring { " (recurring)" }
                 }
                 td { (timer.aggregate_type) " " (timer.aggregate_id) @if let Some(tenant) = &timer.tenant { " of tenant " (tenant) } }
                 td { (timer.event_type) }
@@ -92,7 +92,13 @@ pub(super) async fn show(
     let timer = timers::find(&context.db, id)
         .await?
         .ok_or_else(|| PageError::NotFound(AdminError::no_timer(id).to_string()))?;
-    let [firing, cancelling] = if timer.is_recurring {
+    let job = jobs::is_job(&timer).then(|| timer.name.clone());
+    let [firing, cancelling] = if job.is_some() {
+        [
+            "Run this job once more, without changing its schedule",
+            "Discard missed runs. A service that still declares this job restarts its schedule from now",
+        ]
+    } else if timer.is_recurring {
         [
             "Request an extra occurrence from a service that declares this timer, unless it is due or failing",
             "Discard missed occurrences. A service that still declares this schedule restarts it from now",
@@ -106,6 +112,7 @@ pub(super) async fn show(
                 h2 { (title) }
                 input type="hidden" name="id" value=(id);
                 input type="hidden" name="action" value=(action);
+                @if let Some(job) = &job { input type="hidden" name="job" value=(job); }
                 (context.form.fields(action, title, Some(confirmation)))
             }
         }
@@ -114,7 +121,7 @@ pub(super) async fn show(
         (timer_table(&context, &[timer], visibility))
         @if context.access.may_repair() {
             div.columns {
-                (form("fire", "Fire now", firing))
+                (form("fire", if job.is_some() { "Run now" } else { "Fire now" }, firing))
                 (form("cancel", "Cancel timer", cancelling))
             }
         }
@@ -133,6 +140,8 @@ enum Action {
 pub(super) struct ChangeForm {
     id: Uuid,
     action: Action,
+    /// Each run replaces a job's timer, so `id` may be outdated.
+    job: Option<String>,
     #[serde(default)]
     reason: String,
     #[serde(default)]
@@ -152,9 +161,10 @@ pub(super) async fn change(Extension(context): Extension<Context>, Form(form): F
 async fn apply(context: &Context, form: &ChangeForm) -> Result<(), PageError> {
     let audit = context.audit(&form.reason, form.confirm)?;
     context.require(Target::Outbox).await?;
-    match form.action {
-        Action::Cancel => timers::cancel(&context.db, form.id, audit).await?,
-        Action::Fire => timers::fire(&context.db, form.id, audit).await?,
+    match (form.action, &form.job) {
+        (Action::Cancel, _) => timers::cancel(&context.db, form.id, audit).await?,
+        (Action::Fire, Some(job)) => jobs::run(&context.db, job, audit).await?,
+        (Action::Fire, None) => timers::fire(&context.db, form.id, audit).await?,
     }
     Ok(())
 }

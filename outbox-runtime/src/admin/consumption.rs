@@ -43,7 +43,7 @@ pub enum Consumption {
     Applied,
     /// The consumer had no handler for the event's type when it passed the event, or it filters out the aggregate.
     Unhandled,
-    /// The event was cancelled, discarded or dismissed, or was skipped in the outbox or for this consumer.
+    /// The event was cancelled, discarded, dismissed or given up, or was skipped in the outbox or for this consumer.
     Skipped,
     /// The event is an occurrence with [`Missed::Last`](crate::Missed::Last) that the consumer has passed, because its
     /// schedule had a newer one.

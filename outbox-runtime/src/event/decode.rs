@@ -18,6 +18,7 @@ use super::{
     edit::edit_payload,
     envelope::{Envelope, LOCAL_EVENT, SKIPPED_EVENT},
     error::{DecodeError, excerpt},
+    job::is_job,
     payload::{EventSet, Payload, PayloadInfo},
     redact::{DETAILS_OMITTED, Redactor, is_sensitive, strip_value},
     upcaster::ExternalStep,
@@ -47,11 +48,11 @@ impl<P: Payload> EventSet for P {
 pub(crate) const ANY_EVENT_TYPE: &str = "*";
 
 /// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] and [`LOCAL_EVENT`]
-/// markers.
+/// markers, and the occurrences of jobs.
 #[diagnostic::do_not_recommend]
 impl EventSet for Envelope {
     fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
-        if raw.event_type == SKIPPED_EVENT || raw.event_type == LOCAL_EVENT {
+        if raw.event_type == SKIPPED_EVENT || raw.event_type == LOCAL_EVENT || is_job(&raw.event_type) {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
         Ok(vec![raw.clone()])

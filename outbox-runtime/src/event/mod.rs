@@ -20,6 +20,7 @@ mod erased;
 mod error;
 mod foreign;
 pub(crate) mod headers;
+pub(crate) mod job;
 #[cfg(feature = "_database")]
 pub(crate) mod local;
 #[cfg(any(feature = "_database", feature = "schema-lock"))]

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use super::{
     descriptor::{EventDescriptor, Redaction, Shape},
     envelope::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT},
+    job::is_job,
 };
 
 /// The placeholder that replaces a redacted value.
@@ -124,7 +125,7 @@ fn item_schema(schema: &Value, index: usize) -> Option<&Value> {
 
 /// Returns whether any version of an event type has redacted fields, or the type is not linked into this program.
 pub(crate) fn is_sensitive(event_type: &str) -> bool {
-    EventDescriptor::find(event_type).is_none() || has_redacted_fields(event_type)
+    !is_job(event_type) && (EventDescriptor::find(event_type).is_none() || has_redacted_fields(event_type))
 }
 
 pub(crate) fn has_redacted_fields(event_type: &str) -> bool {

@@ -49,7 +49,18 @@ impl Declaration {
         let build = move |id: &str, due_at: DateTime<Utc>| {
             build_appended(aggregate, sequence_name, vec![Appended::new(ValueTuple::One(id.into()), event(due_at))])
         };
-        Self { db, aggregate, name: name.to_owned(), schedule, build: Box::new(build) }
+        Self::untyped(db, aggregate, name, schedule, Box::new(build))
+    }
+
+    /// `build` receives the name and the due time.
+    pub(crate) fn untyped(
+        db: DatabaseConnection,
+        aggregate: &'static str,
+        name: &str,
+        schedule: Schedule,
+        build: Box<BuildEvent>,
+    ) -> Self {
+        Self { db, aggregate, name: name.to_owned(), schedule, build }
     }
 
     pub(crate) fn db(&self) -> &DatabaseConnection {

@@ -11,7 +11,7 @@ use super::blueprint::{Blueprint, Duty};
 #[cfg(feature = "postgres")]
 use super::supervisor::Stop;
 use super::{
-    checks::{check_default_transport, check_timer_access, find_outbox},
+    checks::{check_default_transport, check_timer_access, find_outbox, is_same_outbox},
     components::Components,
     error::ServiceError,
     helpers::start_feed,
@@ -25,8 +25,11 @@ use crate::notify::Notifier;
 use crate::relay::RelayBuilder;
 use crate::{
     aggregate::Append,
-    consumer::{Consumer, ConsumerBuilder, ExternalIndex, Index, Projection, ProjectionBuilder, kind::HasTables},
-    event::{BoxError, EventOf, local::linked_types},
+    consumer::{
+        Consumer, ConsumerBuilder, ExternalIndex, HandlerError, Index, Projection, ProjectionBuilder, kind::HasTables,
+    },
+    event::{BoxError, EventOf, job::JOB_CONSUMER, local::linked_types},
+    job::{self, Job, Run},
     recurring::{Declaration, Recurring, Schedule},
     retention::{CleanupConfig, LogRetention, Retention},
     store::outbox::local_types,
@@ -35,6 +38,9 @@ use crate::{
 
 const SECOND_BROKER: &str =
     "an outbox has one broker; call `publish_to` once, on a service with the database transport";
+
+const JOB_WITHOUT_FEED: &str = "a job needs the database transport of the service's own database; remove `transport`, \
+                                and add any broker with `publish_to`, or use `recurring` and a consumer";
 
 /// A handle to a relay and consumers that start and stop together, each in its own task.
 ///
@@ -144,6 +150,7 @@ pub struct ServiceBuilder {
     retention: LogRetention,
     /// A consumer without a source gets one from the transport at the start.
     consumers: Vec<(ConsumerBuilder, Option<BoxSource<'static>>)>,
+    jobs: Vec<Job>,
     components: Components,
 }
 
@@ -326,6 +333,48 @@ impl ServiceBuilder {
         self
     }
 
+    /// Calls `function` at each due time of `schedule`, on one replica at a time.
+    ///
+    /// The function runs outside any transaction and may use the pool. It is cloned for each run, and is cancelled
+    /// after its [timeout](job::Schedule::timeout). A run that fails, panics or is interrupted by a crash or shutdown
+    /// is **repeated**, with a consumer's default [retries](ConsumerBuilder::retries). If several runs are due, only
+    /// the latest takes place [by default](job::Schedule::missed).
+    ///
+    /// Runs of one job overlap only after a timeout or a lost heartbeat. Services that share a database count as
+    /// replicas, so a name must have one meaning among them. The job is a [recurring event](Self::recurring), and the
+    /// consumer `outbox.jobs` runs it. No other handler or broker receives its events.
+    ///
+    /// [`start`](Self::start) fails if `name` is repeated or does not consist of 1 to 64 ASCII letters, digits, `-`,
+    /// `_`, `.` or `:`. It also fails unless the service uses the database transport of its own database.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use outbox_runtime::{ServiceBuilder, job::every, prelude::*};
+    /// # async fn delete_expired(_: &sea_orm::DatabaseConnection) -> anyhow::Result<()> { Ok(()) }
+    ///
+    /// fn service(db: sea_orm::DatabaseConnection) -> ServiceBuilder {
+    ///     let hourly = every(Duration::from_hours(1));
+    ///     Service::builder(db.clone()).job("cleanup", hourly, async move |_| delete_expired(&db).await)
+    /// }
+    /// ```
+    #[doc(alias("cron", "periodic", "scheduled task"))]
+    pub fn job<F, Fut>(self, name: &str, schedule: job::Schedule, function: F) -> Self
+    where
+        F: FnOnce(Run) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        self.add_job(name, schedule, Box::new(move |run| Box::pin(function.clone()(run))))
+    }
+
+    fn add_job(mut self, name: &str, schedule: job::Schedule, function: job::Function) -> Self {
+        self.database("job");
+        match Job::new(name, schedule, function, &self.jobs) {
+            Ok(job) => self.jobs.push(job),
+            Err(problem) => self.refuse(problem),
+        }
+        self
+    }
+
     /// Appends `event(due_at)` at each due time of `schedule`: once, with any number of replicas and restarts.
     ///
     /// Times follow the database clock, and are truncated to microseconds. Both functions of [`Recurring`] are called
@@ -367,7 +416,6 @@ impl ServiceBuilder {
     /// }
     /// # fn main() {}
     /// ```
-    #[doc(alias("cron", "periodic", "scheduled job"))]
     pub fn recurring<A, E, S, F>(mut self, recurring: Recurring<'_, A, E, S, F>) -> Self
     where
         A: Append<Key = String>,
@@ -500,6 +548,19 @@ impl ServiceBuilder {
                 .transport
                 .take()
                 .unwrap_or_else(|| Box::new(DatabaseTransport::new(db.clone().unwrap_or_default())));
+            if let Some(db) = db.as_ref().filter(|_| !self.jobs.is_empty()) {
+                // A broker gets only markers, and another feed would deliver the jobs of another service.
+                if default_feed.is_none() {
+                    let feed = transport.source(JOB_CONSUMER).ok().and_then(|source| source.database());
+                    let Some(feed) = feed else { return Err(ServiceError::InvalidConfig(JOB_WITHOUT_FEED.into())) };
+                    if !is_same_outbox(db, &feed).await? {
+                        return Err(ServiceError::InvalidConfig(JOB_WITHOUT_FEED.into()));
+                    }
+                }
+                let (consumer, declarations) = job::assemble(db, std::mem::take(&mut self.jobs));
+                self.consumers.push((consumer.cleanup_config(self.retention.cleanup), None));
+                self.components.recurring.extend(declarations);
+            }
             match db {
                 Some(db) if self.omits_relay => {
                     self.components.add_retention(db.clone(), self.retention.clone())?;

@@ -115,6 +115,9 @@ define_metrics! {
     CONSUMER_SUPERSEDED: Counter("outbox_consumer_superseded_events_total", ["database", "consumer"]),
         "Occurrences of recurring events that were not applied, because their schedule had a newer one.";
 
+    CONSUMER_GIVEN_UP: Counter("outbox_consumer_given_up_events_total", ["database", "consumer"]),
+        "Events for which `on_give_up` has run in place of a quarantine.";
+
     CONSUMER_NEWER_VERSION: Counter("outbox_consumer_newer_version_events_total", ["database", "consumer"]),
         "Events parked until the consumer is upgraded.";
 

@@ -2,3 +2,6 @@
 
 #[macro_use]
 extern crate outbox_test_macros;
+
+mod give_up;
+mod jobs;

@@ -3,6 +3,7 @@
 mod alert;
 mod consumers;
 mod finding;
+mod jobs;
 mod log;
 mod new_handlers;
 mod privileges;

@@ -8,6 +8,7 @@ use sea_orm::DatabaseConnection;
 use super::{
     consumers::{add_outbox_advice, check_job},
     finding::{Finding, Severity, finding, not_checked, passed},
+    jobs::check_undeclared,
     log::{check_local_types, check_retention, check_sequence_numbers, check_sequences},
     new_handlers::check_new_handlers,
     privileges::{check_access, check_privileges},
@@ -27,7 +28,7 @@ use crate::{
         migrations::{self, Schema},
         outbox::debezium,
         sql_mode,
-        stats::{consumers, doctor, overview, subscriptions},
+        stats::{consumers, doctor, jobs, overview, subscriptions},
     },
     telemetry,
 };
@@ -189,7 +190,8 @@ fn run_bounded_checks(db: &DatabaseConnection) -> BoxFuture<'_, Result<BoundedCh
             }
         }
         if has_outbox {
-            // Other findings show why the query fails, such as a missing table or privilege.
+            // Other findings show why these queries fail, such as a missing table or privilege.
+            findings.extend(check_undeclared(&jobs::list(db).await.unwrap_or_default(), &consumers));
             let subscriptions = subscriptions::list(db).await.unwrap_or_default();
             // A consumer that is cut off needs its subscription to recover, so its removal must not be suggested.
             for subscription in subscriptions.iter().filter(|subscription| !cut_off.contains(&subscription.consumer)) {

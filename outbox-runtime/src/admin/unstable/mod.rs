@@ -4,6 +4,7 @@
 pub mod catalogue;
 pub mod debezium;
 pub mod events;
+pub mod jobs;
 pub mod spelling;
 pub mod timers;
 

@@ -20,7 +20,7 @@ use crate::store::{
 pub(super) const MAX_CANDIDATES: usize = 100_000;
 
 /// The maximum length of [`Report::ranges`].
-const MAX_RANGES: usize = 1_000;
+pub(super) const MAX_RANGES: usize = 1_000;
 
 /// Why an event does not count as applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -42,6 +42,9 @@ pub enum EventState {
     Pending,
     /// The log or the inbox no longer shows whether it was applied; see [`Action::AcceptLoss`].
     Unknown,
+    /// The consumer has run [`on_give_up`](crate::consumer::ConsumerBuilder::on_give_up) for it. This does not affect
+    /// the verdict.
+    GivenUp,
 }
 
 impl EventState {
@@ -149,8 +152,8 @@ pub struct Report {
     /// The limit of the wait, if it was reached while pending events could still arrive or prove lost.
     #[doc(hidden)]
     pub timed_out_after: Option<Duration>,
-    /// The first 1,000 ranges of events with a problem. Reused numbers are not listed, nor are unhandled and skipped
-    /// events that the log has deleted.
+    /// The first 1,000 ranges of events that have a problem or were given up. Reused numbers are not listed, nor are
+    /// unhandled, skipped and given-up events that the log has deleted.
     #[doc(hidden)]
     pub ranges: Vec<EventRange>,
     /// The aggregate types, as `<producer ID>/<name>`, that were not verified because a broker's consumer handles
@@ -190,7 +193,7 @@ impl Report {
         } else if self.progress.is_some()
             || !self.unread_types.is_empty()
             || !self.other_producers.is_empty()
-            || !self.events.is_empty()
+            || self.events.keys().any(|state| *state != EventState::GivenUp)
         {
             Verdict::Unknown
         } else {

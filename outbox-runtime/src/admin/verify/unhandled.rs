@@ -1,17 +1,18 @@
-//! Reports the events that the inbox has recorded as unhandled or skipped.
+//! Reports the events that the inbox has recorded as unhandled, skipped or given up.
 
 use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
 use super::{
-    report::{EventState, MAX_CANDIDATES, Report},
+    report::{EventState, MAX_CANDIDATES, MAX_RANGES, Report},
     sides::{Origin, Subject},
 };
 use crate::{
     db::StoreError,
     store::{
         inbox::{
+            GIVEN_UP,
             registry::Registry,
             unhandled::{self, UnhandledRow},
         },
@@ -27,7 +28,12 @@ pub(super) async fn collect(
     report: &mut Report,
 ) -> Result<(), StoreError> {
     let Subject { db, name, record, .. } = subject;
-    let state = |row: &UnhandledRow| if row.is_skipped { EventState::Skipped } else { EventState::Unhandled };
+    let state = |row: &UnhandledRow| match row.is_skipped {
+        true if row.unhandled_type == GIVEN_UP => EventState::GivenUp,
+        true => EventState::Skipped,
+        false => EventState::Unhandled,
+    };
+    let mut given_up = Vec::new();
     // The pages omit parked events, and an operator may queue or skip one meanwhile.
     let late = store::count_late(db, name).await?;
     let mut after = None;
@@ -51,15 +57,23 @@ pub(super) async fn collect(
                 && subject.selects(event.recorded_at)
                 && is_selected(&event.key)
             {
-                report.add_logged(state(&row), event);
+                match state(&row) {
+                    EventState::GivenUp if given_up.len() < MAX_RANGES => given_up.push(event),
+                    EventState::GivenUp => report.add_count(EventState::GivenUp, 1),
+                    state => report.add_logged(state, event),
+                }
             }
         }
         for row in rows.values().filter(|row| subject.selects(row.processed_at)) {
             report.add_count(state(row), 1);
-            if report.candidates.unlogged.len() < MAX_CANDIDATES {
+            if state(row) != EventState::GivenUp && report.candidates.unlogged.len() < MAX_CANDIDATES {
                 report.candidates.unlogged.push((row.event_id, row.processed_at));
             }
         }
+    }
+    // These ranges come last, so that they cannot displace those of lost events.
+    for event in given_up {
+        report.add_range(EventState::GivenUp, &event.key, event.sequence, event.sequence);
     }
     // Cleanup counts rows before it deletes them, so the record is read again after the pages.
     let current = Registry::of(db, name)?.load(db).await?.record;

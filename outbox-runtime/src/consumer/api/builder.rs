@@ -40,7 +40,7 @@ use crate::{
             status::{ConsumerStatus, StatusReporter},
         },
         delivery::{
-            dispatch::Handlers,
+            dispatch::{Handlers, UntypedEffects},
             handler::{BatchHandler, Handler, OutcomeHandler, ResetHandler, UnitResult},
             index::ExternalIndex,
             middleware::{Handled, Next},
@@ -602,6 +602,12 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Like [`effects`](Self::effects), for an event type that is named at runtime.
+    pub(crate) fn untyped_effects(mut self, event_type: &'static str, closure: UntypedEffects) -> Self {
+        self.handlers.add_untyped_effects(event_type, closure);
+        self
+    }
+
     /// Adds an [effects closure](Self::effects) and a [handler](Self::on) that receives its value. The rules of both
     /// methods apply.
     ///
@@ -653,6 +659,41 @@ impl ConsumerBuilder {
         Fut: Future<Output = Result<T, HandlerError>> + Send + 'static,
     {
         self.handlers.add_with_effects(closure, handler);
+        self
+    }
+
+    /// Adds a handler that runs instead of a quarantine, if the handlers or effects of an event in `E` have failed
+    /// [for the last time](Self::retries) or [permanently](crate::consumer::permanent).
+    ///
+    /// Its writes commit with the record that the event was *given up*, and later events continue. The event is never
+    /// attempted again. A [verification](crate::admin::verify) lists it, but not as a loss. An effect that has failed
+    /// with an unknown outcome may have taken place nevertheless.
+    ///
+    /// The handler runs inside the [`middleware`](Self::middleware) and has its own
+    /// [`handler_timeout`](Self::handler_timeout). **If it fails, the event is quarantined.** So is an event that does
+    /// not decode, that crashes the process, or that is an [erasure](crate::event::Erased).
+    ///
+    /// Startup fails if two such handlers list the same type, if they accept none of the consumer's types, or if one
+    /// accepts a type that a saga of the consumer reads.
+    ///
+    /// ```
+    /// # use outbox_runtime::prelude::*;
+    /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    /// # #[event(type = "user.invited", version = 1)]
+    /// # struct Invited {}
+    /// # async fn send_invitation(_: Invited, _: Delivery, _: Effects) -> anyhow::Result<()> { Ok(()) }
+    /// # async fn set_status(_: &Tx, _: i64, _: &str) -> anyhow::Result<()> { Ok(()) }
+    /// async fn mark_undeliverable(_: Invited, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    ///     set_status(tx, delivery.aggregate_key()?, "undeliverable").await
+    /// }
+    ///
+    /// fn invitations(consumer: ConsumerBuilder) -> ConsumerBuilder {
+    ///     consumer.effects(send_invitation).on_give_up(mark_undeliverable)
+    /// }
+    /// ```
+    #[doc(alias("dead letter", "discard", "retries exhausted"))]
+    pub fn on_give_up<E: EventSet + Send + 'static>(mut self, handler: impl Handler<E>) -> Self {
+        self.handlers.add_give_up(handler);
         self
     }
 

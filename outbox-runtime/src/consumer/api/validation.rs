@@ -27,6 +27,7 @@ pub(super) fn validate(config: &Config, misplaced: &ConsumerOptions, handlers: &
         return refuse("the consumer has no handlers; add one with `on`");
     }
     handlers.validate(!sagas.is_empty())?;
+    validate_give_up(config, handlers)?;
     if let Some(problem) = missing_erasure_choice(config, handlers) {
         return refuse(&problem);
     }
@@ -60,6 +61,28 @@ pub(super) fn missing_erasure_choice(config: &Config, handlers: &Handlers) -> Op
         "`{event_type}` runs effects or starts a saga, but an erasure can clear its redacted fields first; call \
          `effects_for_erased_events()` to run them with the cleared values, or `skip_effects_for_erased_events()`"
     ))
+}
+
+fn validate_give_up(config: &Config, handlers: &Handlers) -> Result<(), ConsumerError> {
+    if !handlers.has_give_up() {
+        return Ok(());
+    }
+    if config.is_read_model() {
+        return refuse("a projection or index cannot have `on_give_up`, because it would lack the event's data");
+    }
+    let types = handlers.give_up_types();
+    // A manual `EventSet` may list no types.
+    let accepts = |name: &&str| types.is_empty() || types.contains(&ANY_EVENT_TYPE) || types.contains(name);
+    if let Some(name) = config.sagas().iter().flat_map(|saga| saga.event_types()).find(accepts) {
+        return refuse(&format!(
+            "`on_give_up` accepts `{name}`, which a saga reads and would never receive; use separate consumers"
+        ));
+    }
+    let handled = handlers.event_types();
+    if !handlers.has_unlisted_types && !handled.contains(&ANY_EVENT_TYPE) && !handled.iter().any(accepts) {
+        return refuse("`on_give_up` accepts none of the types that have a handler or effects; give it one of those");
+    }
+    Ok(())
 }
 
 fn validate_kind(config: &Config, misplaced: &ConsumerOptions, has_effects: bool) -> Result<(), ConsumerError> {

@@ -113,6 +113,8 @@ pub struct ConsumerStatus {
     pub unhandled: u64,
     /// Occurrences with [`Missed::Last`](crate::Missed::Last) that were passed, because their schedule had a newer one.
     pub superseded: u64,
+    /// Events for which [`on_give_up`](crate::consumer::ConsumerBuilder::on_give_up) has run in place of a quarantine.
+    pub given_up: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
     /// Events that were parked for their newer schema version or unknown type.
@@ -132,7 +134,7 @@ pub struct ConsumerStatus {
 
 impl ConsumerStatus {
     pub(crate) fn processed(&self) -> u64 {
-        self.applied + self.unhandled + self.superseded + self.duplicates + self.before_start
+        self.applied + self.unhandled + self.superseded + self.given_up + self.duplicates + self.before_start
     }
 
     pub(crate) fn is_standby(&self) -> bool {
@@ -510,7 +512,8 @@ impl StatusReporter {
         };
         if let Outcome::Applied { continuity, .. }
         | Outcome::Unhandled { continuity, .. }
-        | Outcome::Superseded { continuity, .. } = outcome
+        | Outcome::Superseded { continuity, .. }
+        | Outcome::GivenUp { continuity, .. } = outcome
             && *continuity == Continuity::Joined
         {
             count(&mut status.joined_mid_stream, metrics::CONSUMER_JOINED);
@@ -522,6 +525,10 @@ impl StatusReporter {
             }
             Outcome::Unhandled { .. } => count(&mut status.unhandled, metrics::CONSUMER_UNHANDLED),
             Outcome::Superseded { .. } => count(&mut status.superseded, metrics::CONSUMER_SUPERSEDED),
+            Outcome::GivenUp { .. } => {
+                count(&mut status.failures, metrics::CONSUMER_FAILURES);
+                count(&mut status.given_up, metrics::CONSUMER_GIVEN_UP);
+            }
             Outcome::BeforeStart(_) => count(&mut status.before_start, metrics::CONSUMER_BEFORE_START),
             Outcome::Duplicate { .. } => count(&mut status.duplicates, metrics::CONSUMER_DUPLICATES),
             Outcome::Parked { reason, is_new, is_failure, .. } => {
@@ -557,6 +564,14 @@ impl StatusReporter {
                 tracing::info!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "a newer occurrence has superseded this one"
+                );
+            }
+            Outcome::GivenUp { info, error, .. } => {
+                let AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
+                let error = error.redacted(Some(info.attempted_type()));
+                tracing::warn!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
+                    "event given up; later events continue"
                 );
             }
             Outcome::BeforeStart(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {

@@ -160,6 +160,13 @@ pub(crate) enum Outcome {
         more_due: bool,
         continuity: Continuity,
     },
+    /// The handlers of `on_give_up` have run in place of a quarantine for `error`. The position advanced.
+    GivenUp {
+        info: AttemptInfo,
+        more_due: bool,
+        continuity: Continuity,
+        error: StoredError,
+    },
     Duplicate {
         more_due: bool,
     },
@@ -183,7 +190,12 @@ impl Outcome {
 
     /// Returns whether application code has failed, or has reported an unavailable dependency.
     pub(crate) fn has_failed(&self) -> bool {
-        matches!(self, Self::Parked { is_failure: true, .. } | Self::Parked { reason: ParkReason::Unavailable, .. })
+        matches!(
+            self,
+            Self::Parked { is_failure: true, .. }
+                | Self::Parked { reason: ParkReason::Unavailable, .. }
+                | Self::GivenUp { .. }
+        )
     }
 
     /// Returns whether the aggregate is known to have a parked event afterwards.
@@ -196,6 +208,7 @@ impl Outcome {
             Self::Applied { more_due, .. }
             | Self::Unhandled { more_due, .. }
             | Self::Superseded { more_due, .. }
+            | Self::GivenUp { more_due, .. }
             | Self::Duplicate { more_due } => *more_due,
             _ => false,
         }
@@ -225,6 +238,8 @@ pub(crate) enum Failure {
     NeedsUpgrade { reason: String },
     /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),
+    /// The `first` failure has ended the event's attempts, and a handler of `on_give_up` has then failed too.
+    GiveUp { first: StoredError, cause: Box<Failure> },
 }
 
 impl Failure {
@@ -240,8 +255,8 @@ impl Failure {
     /// Returns whether a retry by this deployment would fail too.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            // Decoding is deterministic.
-            Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade { .. } => true,
+            // Decoding is deterministic, and an event that was to be given up has no attempts left.
+            Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade { .. } | Self::GiveUp { .. } => true,
             Self::Handler(error) => is_permanent(&**error),
         }
     }
@@ -252,7 +267,11 @@ impl Failure {
     }
 
     pub(crate) fn is_timeout(&self) -> bool {
-        matches!(self, Self::Handler(error) if error.is::<HandlerTimeout>())
+        match self {
+            Self::Handler(error) => error.is::<HandlerTimeout>(),
+            Self::GiveUp { cause, .. } => cause.is_timeout(),
+            _ => false,
+        }
     }
 
     /// Returns whether a newer deployment of the consumer may be able to decode the event.
@@ -271,7 +290,7 @@ impl Failure {
             Self::Decode(_) | Self::NeedsUpgrade { .. } => "needs_upgrade",
             Self::Unreadable(_) => "unreadable",
             Self::Handler(_) if self.is_timeout() => "timeout",
-            Self::Handler(_) => "handler",
+            Self::Handler(_) | Self::GiveUp { .. } => "handler",
         }
     }
 
@@ -292,6 +311,11 @@ impl Failure {
             Self::Unreadable(text) | Self::NeedsUpgrade { reason: text } => StoredError::new(ErrorKind::Library, text),
             Self::Handler(error) if self.is_timeout() => StoredError::new(ErrorKind::Library, &chain(&**error)),
             Self::Handler(error) => describe_handler_error(&**error),
+            Self::GiveUp { first, cause } => {
+                let text =
+                    format!("`on_give_up` failed: {}; the event's error: {}", cause.describe().text(), first.text());
+                StoredError::new(ErrorKind::Other, &text).with_safe_text("`on_give_up` failed")
+            }
         }
     }
 }

@@ -29,13 +29,13 @@ use crate::{
             delivery::Delivery,
             error::{ConsumerError, HandlerError, permanent},
             outcome::{EffectOutcome, EffectOutcomes, EffectValue},
-            types::{Failure, Handling},
+            types::{FailedAttempt, Failure, Handling},
         },
         effects::{EffectContext, Effects},
         instance::shared::Instance,
     },
     db::Tx,
-    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT, is_erasure},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -44,6 +44,9 @@ const SPLIT_EFFECTS: &str = "`effects` cannot take an `EventSet` that splits eve
 
 /// An effects closure with its decoded event.
 type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static, EffectValue> + Send>;
+
+/// The effects of a type that has no struct.
+pub(crate) type UntypedEffects = Arc<dyn Fn(Delivery, Effects) -> Output<'static> + Send + Sync>;
 
 /// Decodes an event for one closure, and returns a call for each of its parts.
 type Prepare<C> = Box<dyn Fn(&Envelope) -> Result<Vec<C>, DecodeError> + Send + Sync>;
@@ -60,6 +63,9 @@ pub(crate) struct Handlers {
     pub(super) reset: Option<ResetFn>,
     effects: Vec<Prepare<EffectsCall>>,
     has_split_effects: bool,
+    on_give_up: Vec<Prepare<HandlerCall>>,
+    /// The types of `on_give_up`, which do not count as handled.
+    give_up_types: Vec<&'static str>,
     /// The number of handlers that take only erasures. Those are never batched.
     for_erasures: usize,
     pub(crate) index: Option<Arc<dyn AnyIndex>>,
@@ -84,11 +90,15 @@ impl Handlers {
         self.for_erasures += usize::from(types.len() == 1 && types.contains(Erased::TYPE));
         self.handler_types.extend(types);
         self.add_set::<E>();
-        let handler = Arc::new(handler);
-        self.on_event.push(prepare(move |event: E| -> HandlerCall {
-            let handler = Arc::clone(&handler);
-            Box::new(move |delivery, _, tx| handler.handle(event, delivery, tx))
-        }));
+        self.on_event.push(prepare_handler(handler));
+    }
+
+    pub(crate) fn add_give_up<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
+        #[cfg(feature = "testing")]
+        self.readers.push(Reader::of::<E>(std::any::type_name_of_val(&handler)));
+        self.give_up_types.extend(types_of::<E>());
+        E::required_upcasters(&mut self.external_steps);
+        self.on_give_up.push(prepare_handler(handler));
     }
 
     pub(crate) fn add_batch<E: EventSet + Send + 'static, H: BatchHandler<E>>(&mut self, handler: H) {
@@ -131,6 +141,19 @@ impl Handlers {
         });
         self.effects.push(prepare);
         self.has_split_effects |= E::__HAS_SPLIT;
+    }
+
+    pub(crate) fn add_untyped_effects(&mut self, event_type: &'static str, closure: UntypedEffects) {
+        self.effect_types.push(event_type);
+        self.effects.push(Box::new(move |event| {
+            if event.event_type != event_type {
+                return Err(DecodeError::UnknownType { event_type: event.event_type.clone() });
+            }
+            let closure = Arc::clone(&closure);
+            let call: EffectsCall =
+                Box::new(move |delivery, effects| Box::pin(closure(delivery, effects).map_ok(EffectValue::new)));
+            Ok(vec![call])
+        }));
     }
 
     pub(crate) fn add_with_effects<E, T, F, Fut, H>(&mut self, closure: F, handler: H)
@@ -203,6 +226,7 @@ impl Handlers {
             return Err(ConsumerError::InvalidConfig(format!("{problem}; add a consumer or projection")));
         }
         check_distinct(&self.handler_types, "handlers")?;
+        check_distinct(&self.give_up_types, "`on_give_up` handlers")?;
         check_distinct(&self.effect_types, "`effects` closures")
     }
 
@@ -237,6 +261,14 @@ impl Handlers {
 
     pub(crate) fn effect_types(&self) -> &[&'static str] {
         &self.effect_types
+    }
+
+    pub(crate) fn has_give_up(&self) -> bool {
+        !self.on_give_up.is_empty()
+    }
+
+    pub(crate) fn give_up_types(&self) -> &[&'static str] {
+        &self.give_up_types
     }
 
     /// Returns the `external` steps of all event sets.
@@ -357,6 +389,41 @@ impl Handlers {
         result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
+    /// Returns whether application code has caused the failure, and a handler of `on_give_up` can decode the event.
+    pub(crate) fn may_give_up(&self, failed: &FailedAttempt) -> bool {
+        // An erasure would count as finished although its handler has cleared nothing.
+        let Some(event) = failed.info.event().filter(|event| self.has_give_up() && !is_erasure(event)) else {
+            return false;
+        };
+        let has_calls = || self.give_up_calls(event).is_ok_and(|calls| !calls.is_empty());
+        matches!(failed.failure, Failure::Handler(_)) && catch_unwind(AssertUnwindSafe(has_calls)).unwrap_or(false)
+    }
+
+    fn give_up_calls(&self, event: &Envelope) -> Result<Vec<HandlerCall>, Failure> {
+        let mut calls = Vec::new();
+        for prepare in &self.on_give_up {
+            calls.extend(self.classify(prepare(event))?.1);
+        }
+        Ok(calls)
+    }
+
+    /// Like [`dispatch`](Self::dispatch), for the handlers of `on_give_up`.
+    pub(crate) async fn give_up(&self, delivery: &Delivery, tx: &Tx) -> Result<(), Failure> {
+        let Envelope { context, event_type, .. } = delivery.envelope();
+        let span = span::handle(context, event_type, delivery.attempt(), delivery.consumer());
+        let future = async {
+            let calls = self.give_up_calls(delivery.event())?;
+            let next = Next::new(self.middleware.clone(), calls, delivery.clone(), EffectOutcomes::default(), tx);
+            let interrupted = tx.discard_on_interrupt();
+            let result = tx.enclosing().scope(next.run(tx)).await;
+            interrupted.disarm();
+            result.map(drop).map_err(Failure::from_handler)
+        };
+        let future = AssertUnwindSafe(future).catch_unwind();
+        let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
+        result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
     /// Calls each handler whose set contains the event. Returns the greatest result of any set.
     async fn call_handlers(&self, delivery: &Delivery, effects: EffectOutcomes, tx: &Tx) -> Result<Handling, Failure> {
         let mut handling = Handling::UnknownType;
@@ -404,6 +471,14 @@ fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Pre
             calls.push(bind(part));
         }
         Ok(calls)
+    })
+}
+
+fn prepare_handler<E: EventSet + Send + 'static>(handler: impl Handler<E>) -> Prepare<HandlerCall> {
+    let handler = Arc::new(handler);
+    prepare(move |event: E| -> HandlerCall {
+        let handler = Arc::clone(&handler);
+        Box::new(move |delivery, _, tx| handler.handle(event, delivery, tx))
     })
 }
 

@@ -54,6 +54,8 @@ pub(crate) enum Plan {
     Commit(Outcome),
     Apply(ReadyEvent),
     Retry(ParkedRetry),
+    /// The failure of the prior attempt would quarantine the event, which has a handler of `on_give_up`.
+    GiveUp(ReadyEvent),
     /// See [`DeliveryDecision::ReadLog`].
     ReadLog(Arc<Envelope>),
 }
@@ -114,6 +116,14 @@ pub(crate) struct ParkedRetry {
     _memory: Reservation,
 }
 
+impl ParkedRetry {
+    /// Returns whether this failure of the attempt quarantines the event.
+    pub(crate) fn is_ended_by(&self, failure: &Failure, instance: &Instance) -> bool {
+        let state = park_state_after(failure, self.info.attempt, self.circumstances, &instance.config);
+        state.reason == ParkReason::Quarantined
+    }
+}
+
 /// The result of [`InboxTx::record`].
 pub(crate) struct Recorded {
     pub(crate) is_duplicate: bool,
@@ -127,11 +137,17 @@ pub(crate) struct InboxTx<'a> {
     store: &'a Inbox,
     tx: &'a Tx,
     turn: Turn,
+    may_give_up: bool,
 }
 
 impl<'a> InboxTx<'a> {
     pub(crate) fn new(instance: &'a Instance, tx: &'a Tx) -> Self {
-        Self { instance, store: &instance.store, tx, turn: instance.turn() }
+        Self { instance, store: &instance.store, tx, turn: instance.turn(), may_give_up: false }
+    }
+
+    /// Sets whether [`plan`](Self::plan) gives the event up if the prior failure would quarantine it.
+    pub(crate) fn giving_up(self, may_give_up: bool) -> Self {
+        Self { may_give_up, ..self }
     }
 
     /// Locks the item's aggregate and decides how to proceed.
@@ -154,7 +170,7 @@ impl<'a> InboxTx<'a> {
             };
             // No lock was held since the attempt was planned, so another instance may have applied an erasure.
             // Finding one schedules an erasure pass for what the attempt has stored.
-            if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_))) {
+            if let Some(attempted) = prior.event().filter(|_| matches!(plan, Plan::Commit(_) | Plan::GiveUp(_))) {
                 self.store.erasures.erased_copy(self.tx, attempted).await?;
                 // Likewise, the attempt may have stored an error or a response after another one has cleared them.
                 let event_id = attempted.context.event_id;
@@ -625,6 +641,9 @@ impl<'a> InboxTx<'a> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
         let circumstances = Circumstances { is_erased: ready.event.is_erased(), ..Circumstances::default() };
         let mut state = park_state_after(&failed.failure, 1, circumstances, &self.instance.config);
+        if self.may_give_up && state.reason == ParkReason::Quarantined {
+            return Ok(Plan::GiveUp(ready));
+        }
         state.error = describe_halt(self.instance, &ready.event, &failed.failure).or(state.error);
         let outcome = self.park(&ready.event, state).await?;
         self.record_attempt(&ready, &failed.failure).await?;
@@ -632,7 +651,7 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Adds a failure to the event's history.
-    async fn record_attempt(self, ready: &ReadyEvent, failure: &Failure) -> Result<(), DbErr> {
+    pub(crate) async fn record_attempt(self, ready: &ReadyEvent, failure: &Failure) -> Result<(), DbErr> {
         *self.instance.last_failed() = Some((ready.event.context.event_id, failure.needs_upgrade()));
         if failure.needs_upgrade() {
             return Ok(());
@@ -773,6 +792,9 @@ impl<'a> InboxTx<'a> {
         let Some(failed) = failed else { return Ok(Plan::Retry(retry)) };
         if !failed.info.matches(&retry.ready.event, attempt) {
             return Ok(Plan::Commit(Outcome::Unchanged));
+        }
+        if self.may_give_up && retry.is_ended_by(&failed.failure, self.instance) {
+            return Ok(Plan::GiveUp(retry.ready));
         }
         Ok(Plan::Commit(self.record_failure(retry, &failed.failure).await?))
     }

@@ -11,6 +11,7 @@ mod eligibility;
 pub(crate) mod erasure;
 pub(crate) mod first_sequence;
 pub(crate) mod gate;
+mod give_up;
 pub(crate) mod handler;
 pub(crate) mod inbox;
 pub(crate) mod index;

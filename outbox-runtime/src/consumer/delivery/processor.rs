@@ -4,7 +4,8 @@
 //! 2. `record_and_handle` records the event as processed. If it has effects, `attempt` rolls back and runs them, and
 //!    the next attempt continues. A superseded occurrence ends here.
 //! 3. `handle` calls the handlers and sagas.
-//! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event.
+//! 4. `run_transaction` commits. After a failure it rolls back, and the next transaction parks the event,
+//!    or runs [`give_up`].
 //!
 //! A handler's error gains one fact at each level. A [`Failure`] has its cause, and a [`FailedAttempt`] adds the event
 //! and the attempt. An [`AttemptError`] tells whether the handler or the database is at fault, and a [`Setback`] adds
@@ -27,6 +28,7 @@ use super::{
     erasure::{Rejection, rejection},
     first_sequence,
     gate::GATE,
+    give_up,
     handler::ResetFn,
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     sender::Sender,
@@ -57,8 +59,8 @@ use crate::{
         without_deadlines,
     },
     event::{
-        ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, reply_to,
-        secret,
+        ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, job::is_job,
+        reply_to, secret,
     },
     fault::{FaultPoint, reach},
     store::inbox::{
@@ -285,14 +287,21 @@ impl Processor {
         let is_unhandled = matches!(item, WorkItem::Delivery(event)
             if matches!(prior, PriorAttempt::None) && self.records_as_unhandled(self.interest(event)));
         let inbox = InboxTx::new(&self.instance, &tx);
-        let mut result = match inbox.plan(item, prior, is_unhandled).await {
+        let may_give_up = prior.failed().is_some_and(|failed| self.handlers.may_give_up(failed));
+        let plan = inbox.giving_up(may_give_up).plan(item, prior, is_unhandled).await;
+        let is_giving_up = matches!(plan, Ok(Plan::GiveUp(_)));
+        let mut result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(Ending::Commit(outcome)),
             Ok(Plan::ReadLog(event)) => Ok(Ending::Prepare(Preparation::ReadLog(event))),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
+            Ok(Plan::GiveUp(ready)) => give_up::run(&self.instance, &self.handlers, &self.watchdog, &tx, &ready, prior)
+                .await
+                .map(Ending::Commit),
             Err(error) => Err(error),
         };
         if matches!((item, &result), (WorkItem::Parked(_), Ok(Ending::Commit(_))))
+            && !is_giving_up
             && self.handlers.has_effects()
             && let Err(error) = inbox.release_retry(prior).await
         {
@@ -326,6 +335,7 @@ impl Processor {
                 error
             }
         };
+        let error = if is_giving_up { give_up::blame(error, prior) } else { error };
         Err(match error {
             AttemptError::Failed(failed) if !is_transient => self.classify_failure(failed, prior, connection).await,
             error => Setback::Error { error, is_transient, connection: Some(connection) },
@@ -361,7 +371,8 @@ impl Processor {
             error => return Err(error),
         };
         let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
-        if !is_usable || rejection(&self.instance, tx, &failed).await?.is_some() {
+        let gives_up = self.handlers.may_give_up(&failed) && retry.is_ended_by(&failed.failure, &self.instance);
+        if !is_usable || gives_up || rejection(&self.instance, tx, &failed).await?.is_some() {
             // Roll back everything and leave the failure to the next transaction.
             return Err(AttemptError::Failed(failed));
         }
@@ -649,6 +660,7 @@ impl Processor {
                 if !self.instance.config.parks_unknown_types
                     || event.event_type == SKIPPED_EVENT
                     || event.event_type == LOCAL_EVENT
+                    || is_job(&event.event_type)
                     || is_erasure(event) =>
             {
                 return Ok(Outcome::Unhandled { info, more_due, continuity });
@@ -694,7 +706,7 @@ async fn detect_disconnect(tx: &Tx, error: AttemptError) -> AttemptError {
 /// A handler can prevent a commit by ignoring a failed statement, violating a deferred constraint or exceeding the
 /// server's idle timeout.
 fn classify_commit_error(outcome: Outcome, error: TxError, is_transient: bool) -> AttemptError {
-    let Outcome::Applied { info, .. } = outcome else { return error.into() };
+    let (Outcome::Applied { info, .. } | Outcome::GivenUp { info, .. }) = outcome else { return error.into() };
     let outage = match &error {
         TxError::Commit(_) | TxError::Rejected(_) if is_transient => return error.into(),
         TxError::Commit(DbErr::Custom(_)) => return error.into(),

@@ -129,7 +129,7 @@ impl<'a> Refill<'a> {
                 Plan::Apply(ready) => self.apply(&ready).await?,
                 Plan::Retry(retry) => self.apply(&retry.ready).await?,
                 // Only the deliveries of a broker need this.
-                Plan::ReadLog(_) => return Err(AttemptError::Abort(Abort::Superseded)),
+                Plan::ReadLog(_) | Plan::GiveUp(_) => return Err(AttemptError::Abort(Abort::Superseded)),
             };
             next = outcome.has_more_due().then(|| WorkItem::Parked(item.key()));
             self.outcomes.push(outcome);

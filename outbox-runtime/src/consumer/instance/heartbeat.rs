@@ -257,7 +257,9 @@ impl<'a> Heartbeat<'a> {
     fn report(&mut self, now: Instant) -> Report {
         let status = self.instance.status.current();
         let incidents = self.instance.status.incidents();
-        let has_work = !status.paused && status.lag.is_some_and(|lag| lag > 0);
+        // A long call keeps its event unacknowledged, but is not stuck until its timeout.
+        let is_calling = self.instance.calls.last_active_at(now) >= Some(now);
+        let has_work = !status.paused && !is_calling && status.lag.is_some_and(|lag| lag > 0);
         self.instance.status.set_stalled(self.progress.update(status.processed(), has_work, now));
         let status = self.instance.status.current();
         let problem = status.health().reason;

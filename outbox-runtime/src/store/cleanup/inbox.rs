@@ -15,6 +15,7 @@ use super::{
 use crate::{
     db::{Decode as _, Dialect, Row as _, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
     store::inbox::{
+        GIVEN_UP,
         record::Record,
         registry::{Entry, Registry},
     },
@@ -89,6 +90,7 @@ pub(crate) async fn scan(
     let mut unhandled = Vec::new();
     for row in &rows {
         if let Some(event_type) = row.get::<Option<String>>("unhandled_type")?
+            && event_type != GIVEN_UP
             && row.get::<bool>("deletable")?
         {
             unhandled.push((row.get::<Uuid>("event_id")?, event_type, AgeCursor::decode(dialect, row)?));

@@ -51,6 +51,7 @@ pub(crate) mod erasure;
 pub(crate) mod halts;
 pub(crate) mod idle;
 pub(crate) mod instances;
+pub(crate) mod jobs;
 pub(crate) mod lookup;
 mod occurrences;
 mod parked;
@@ -84,7 +85,7 @@ use self::{
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
     positions::{Evidence, FastPath},
-    processed::unhandled_type,
+    processed::{GIVEN_UP, unhandled_type},
     scope::{after_name, aggregate_key_of, parse_key},
 };
 use crate::db::StoreError;

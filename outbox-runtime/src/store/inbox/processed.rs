@@ -10,6 +10,10 @@ use uuid::Uuid;
 use super::scope::ConsumerScope;
 use crate::{clock, db::Dialect, event::MAX_EVENT_TYPE};
 
+/// The `unhandled_type` of an event that was given up. Its row is also `skipped`, which is how an older release shows
+/// it. The index of unhandled events finds these rows, and a consumer's role needs no privilege to record a repair.
+pub(crate) const GIVEN_UP: &str = "outbox.given_up";
+
 /// Returns prefixes for the columns and values of an insert. They are empty unless a test has a clock, which the
 /// default of `processed_at` cannot read.
 pub(super) fn test_time(dialect: Dialect) -> (&'static str, String) {
@@ -78,6 +82,13 @@ impl ProcessedEvents {
         let Some(event_type) = unhandled_type(event_type) else { return Ok(()) };
         let sql = "UPDATE outbox_consumer_processed SET unhandled_type = $3 WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [event_type.into()])).await.map(drop)
+    }
+
+    /// Marks an event that `tx` has recorded as given up.
+    pub(crate) async fn mark_given_up(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "UPDATE outbox_consumer_processed SET skipped = true, unhandled_type = $3
+                   WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [GIVEN_UP.into()])).await.map(drop)
     }
 
     /// Marks a skipped event as unhandled. It must still be parked, because that row keeps its original type.

@@ -14,7 +14,7 @@ use super::{
     instances::InstanceRow,
     parked::{ParkReason, ParkState, ParkedEvents, RetryOrder},
     positions::Positions,
-    processed::ProcessedEvents,
+    processed::{GIVEN_UP, ProcessedEvents},
     record::Record,
     registry::Registry,
     repair::audit_statement,
@@ -25,7 +25,7 @@ use crate::{
     event::{ANY_EVENT_TYPE, Envelope, is_erasure},
 };
 
-/// An event that had no handler, or that an operator has skipped.
+/// An event that had no handler, that an operator has skipped, or that was given up.
 #[derive(Clone, Debug, FromRow)]
 pub(crate) struct UnhandledRow {
     pub(crate) event_id: Uuid,
@@ -35,7 +35,7 @@ pub(crate) struct UnhandledRow {
     pub(crate) processed_at: DateTime<Utc>,
 }
 
-/// Returns up to 1,000 unhandled events that have a handler now and are not parked, ordered by ID.
+/// Returns up to 1,000 events that were given up or have a handler now, and are not parked, ordered by ID.
 pub(crate) async fn page(
     db: &DatabaseConnection,
     consumer: &str,
@@ -44,8 +44,8 @@ pub(crate) async fn page(
 ) -> Result<Vec<UnhandledRow>, StoreError> {
     let scope = ConsumerScope::new(db, consumer)?;
     let dialect = scope.dialect();
-    let types =
-        (!record.coverage.handles(ANY_EVENT_TYPE)).then(|| dialect.list(record.coverage.event_types().keys().cloned()));
+    let names = record.coverage.event_types().keys().cloned().chain([GIVEN_UP.to_owned()]);
+    let types = (!record.coverage.handles(ANY_EVENT_TYPE)).then(|| dialect.list(names));
     let is_handled = if types.is_some() { dialect.in_list("unhandled_type", "$3") } else { "1 = 1".to_owned() };
     let sql = format!(
         "SELECT event_id, unhandled_type, skipped, processed_at FROM outbox_consumer_processed e
@@ -93,7 +93,7 @@ async fn park(tx: &Tx, scope: &ConsumerScope, record: &Record, event: &Envelope,
     let is_passed = context.aggregate_sequence <= Positions::new(scope.clone()).lock(tx, &key).await?;
     let sql = "SELECT unhandled_type FROM outbox_consumer_processed WHERE consumer_name = $1 AND event_id = $2";
     let is_owed = match tx.query_one_raw(scope.event_statement(sql, context.event_id, [])).await? {
-        Some(row) => late && row.get::<Option<String>>("unhandled_type")?.is_some(),
+        Some(row) => late && row.get::<Option<String>>("unhandled_type")?.is_some_and(|name| name != GIVEN_UP),
         None if late || (is_passed && record.policy().is_unordered) => {
             !Positions::new(scope.clone()).evidence(tx, &key, context).await?.may_have_expired
         }

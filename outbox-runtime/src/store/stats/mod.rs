@@ -6,6 +6,7 @@ pub(crate) mod consumers;
 pub(crate) mod coverage;
 pub(crate) mod database;
 pub(crate) mod doctor;
+pub(crate) mod jobs;
 pub(crate) mod marks;
 pub(crate) mod names;
 pub(crate) mod overview;

@@ -110,7 +110,10 @@ impl Recorder {
             let label = self.label(event);
             return self.note(format!("  {consumer} passed {label} as superseded"));
         }
-        let (Outcome::Applied { info, .. } | Outcome::Parked { info, .. }) = outcome else { return };
+        let (Outcome::Applied { info, .. } | Outcome::Parked { info, .. } | Outcome::GivenUp { info, .. }) = outcome
+        else {
+            return;
+        };
         let Some(event) = info.event.clone() else { return };
         let label = self.label(&event);
         let (text, error) = if let Outcome::Parked { reason, error, .. } = outcome {
@@ -121,6 +124,9 @@ impl Recorder {
                 return self.note(text);
             }
             (text, error)
+        } else if let Outcome::GivenUp { error, .. } = outcome {
+            self.progress += 1;
+            (format!("  {consumer} gave up {label}: {}", error.text()), Some(error.text().to_owned()))
         } else {
             self.progress += 1;
             (format!("  {consumer} applied {label}"), None)

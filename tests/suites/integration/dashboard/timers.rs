@@ -1,6 +1,6 @@
 //! Listing, cancelling and firing timers.
 
-use outbox_runtime::{consumer::permanent, prelude::*, testing::TestService};
+use outbox_runtime::{admin::unstable::jobs, consumer::permanent, job::every, prelude::*, testing::TestService};
 use outbox_test_support::{
     TestDb,
     fixtures::{
@@ -9,7 +9,7 @@ use outbox_test_support::{
     },
     publisher::Recorder,
     relay::fast_relay,
-    test_service::{HOUR, service},
+    test_service::{HOUR, calls, service},
 };
 
 use super::{Page, SECRET, Site, audit_log};
@@ -74,6 +74,22 @@ async fn recurring_timer_is_labelled_and_explains_its_actions(db: TestDb) {
     let site = Site::start(&db.conn).await;
     site.get("reader", "timers").await.assert(200, "(recurring)");
     site.get("operator", &format!("timer?id={id}")).await.assert(200, "extra occurrence");
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn button_runs_a_job_even_if_it_has_run_since_the_page_was_loaded(db: TestDb) {
+    let app = TestService::new(service(&db).job("sweep", every(HOUR), async |_| Ok(()))).await.unwrap();
+    let id = jobs::find(&db.conn, "sweep").await.unwrap().timer_id.to_string();
+    let site = Site::start(&db.conn).await;
+    site.get("reader", "timers").await.assert(200, "(job)");
+    let page = site.get("operator", &format!("timer?id={id}")).await;
+    page.assert(200, "Run now");
+    app.advance(HOUR + HOUR / 2).await.unwrap();
+    let fields =
+        [("id", &*id), ("job", page.input("job")), ("action", "fire"), ("reason", "asked"), ("confirm", "true")];
+    Page::fetch(site.form("reader", "timer", &fields)).await.assert(403, "");
+    Page::fetch(site.form("operator", "timer", &fields)).await.assert(303, "");
+    assert_eq!(calls(&app.settle().await.unwrap()), ["outbox.jobs called `sweep` for #2 outbox.job.sweep"]);
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]

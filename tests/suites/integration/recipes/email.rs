@@ -8,9 +8,10 @@ use lettre::{
     transport::smtp,
 };
 use outbox_runtime::{
-    consumer::{permanent, safe},
+    consumer::{permanent, safe, unavailable},
     prelude::*,
 };
+use sea_orm::{ColumnTrait as _, EntityTrait as _, QueryFilter as _, sea_query::Expr};
 
 // ANCHOR_END: imports
 use outbox_runtime::testing::{ProblemKind, TestService};
@@ -21,6 +22,23 @@ use outbox_test_support::{
     wait::within,
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+mod members {
+    use sea_orm::entity::prelude::*;
+
+    #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
+    #[sea_orm(table_name = "members")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub id: i64,
+        pub undeliverable: bool,
+    }
+
+    #[derive(Clone, Copy, Debug, EnumIter, DeriveRelation)]
+    pub enum Relation {}
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
 
 // ANCHOR: events
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -49,6 +67,7 @@ fn mail(consumer: ConsumerBuilder, smtp: Smtp) -> ConsumerBuilder {
         .skip_effects_for_erased_events()
         .stores_no_personal_data()
         .effects(move |event: MemberEvent, _: Delivery, effects: Effects| send(smtp, event, effects))
+        .on_give_up(mark_undeliverable)
 }
 
 async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Result<()> {
@@ -65,13 +84,30 @@ async fn send(smtp: Smtp, event: MemberEvent, effects: Effects) -> anyhow::Resul
         .subject(subject)
         .header(ContentType::TEXT_PLAIN)
         .body(body.to_owned())?;
-    effects.at_least_once("send", async move || Ok(smtp.send(message).await.map(drop).map_err(without_reply)?)).await?;
+    let client = smtp.clone();
+    let call = async move || Ok(client.send(message).await.map(drop).map_err(without_reply)?);
+    let Err(error) = effects.at_least_once("send", call).await else { return Ok(()) };
+    // A failure counts as an attempt only if the server accepts a connection and the login.
+    match tokio::time::timeout(Duration::from_secs(10), smtp.test_connection()).await {
+        Ok(Ok(true)) => Err(error.into()),
+        _ => Err(unavailable(error)),
+    }
+}
+
+async fn mark_undeliverable(_: MemberEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    let id: i64 = delivery.aggregate_key()?;
+    let update = members::Entity::update_many().col_expr(members::Column::Undeliverable, Expr::value(true));
+    update.filter(members::Column::Id.eq(id)).exec(tx).await?;
     Ok(())
 }
 
 /// Removes the text of the server's reply, which often quotes the address. Errors are logged and stored.
 fn without_reply(error: smtp::Error) -> anyhow::Error {
     match error.status() {
+        // The server demands a login, or has refused it.
+        Some(status) if matches!(u16::from(status), 530..=539) => {
+            unavailable(safe(format!("the login failed with {status}")))
+        }
         Some(status) => safe(format!("the mail server returned {status}")),
         None if error.is_response() => safe("the mail server's reply is malformed"),
         None => error.into(),
@@ -82,6 +118,7 @@ fn without_reply(error: smtp::Error) -> anyhow::Error {
 struct Server {
     dir: tempfile::TempDir,
     smtp: Smtp,
+    port: u16,
     _process: tokio::process::Child,
 }
 
@@ -99,12 +136,13 @@ impl Server {
             .unwrap();
         let line = within(BufReader::new(process.stdout.take().unwrap()).lines().next_line()).await.unwrap();
         let port = line.expect("the server should print its port").parse().unwrap();
-        Self { dir, smtp: Smtp::builder_dangerous("127.0.0.1").port(port).build(), _process: process }
+        Self { dir, smtp: client(port, Some("secret")), port, _process: process }
     }
 
     async fn deploy(&self, db: &TestDb) -> TestService {
-        let smtp = self.smtp.clone();
-        TestService::new(service(db).consumer("mail", move |consumer| mail(consumer, smtp))).await.unwrap()
+        db.create_table(members::Entity).await;
+        db.run("INSERT INTO members VALUES (1, false)").await;
+        deploy(db, self.smtp.clone()).await
     }
 
     fn set(&self, file: &str, text: Option<&str>) {
@@ -117,6 +155,19 @@ impl Server {
         let text = std::fs::read_to_string(self.dir.path().join("received")).unwrap_or_default();
         text.lines().filter_map(|line| line.strip_prefix(header)?.strip_prefix(": ")).map(str::to_owned).collect()
     }
+}
+
+fn client(port: u16, password: Option<&str>) -> Smtp {
+    let builder = Smtp::builder_dangerous("127.0.0.1").port(port);
+    password.into_iter().fold(builder, |builder, password| builder.credentials(("shop", password).into())).build()
+}
+
+async fn deploy(db: &TestDb, smtp: Smtp) -> TestService {
+    TestService::new(service(db).consumer("mail", move |consumer| mail(consumer, smtp))).await.unwrap()
+}
+
+async fn is_undeliverable(db: &TestDb) -> bool {
+    db.count("SELECT count(*) FROM members WHERE undeliverable").await == 1
 }
 
 async fn register(db: &TestDb, email: &str) {
@@ -147,6 +198,31 @@ async fn outage_of_ten_minutes_loses_no_email(db: TestDb) {
     assert_eq!(server.received("Message-ID")[0], format!("<{key}@shop.example>"));
 }
 
+#[databases(postgres)]
+async fn failed_connection_or_login_gives_up_no_email(db: TestDb) {
+    let server = Server::start().await;
+    drop(server.deploy(&db).await);
+    // The port is reserved, but refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    register(&db, "ada@example.com").await;
+    for (port, password, error) in [
+        (closed.local_addr().unwrap().port(), Some("secret"), "Connection error"),
+        (server.port, Some("wrong"), "the login failed with 535"),
+        (server.port, None, "the login failed with 530"),
+    ] {
+        let app = deploy(&db, client(port, password)).await;
+        assert_problem(app.advance(DAY).await, "mail", ProblemKind::Failing, error);
+        assert_eq!(
+            db.texts("SELECT reason FROM outbox_consumer_parked WHERE attempt_count = 0").await,
+            ["unavailable"]
+        );
+    }
+    deploy(&db, server.smtp.clone()).await.advance(HOUR / 60).await.unwrap();
+    assert_eq!(server.received("Subject"), ["Welcome"]);
+    assert!(!is_undeliverable(&db).await);
+}
+
 #[databases(extended(postgres))]
 async fn erased_member_gets_no_email(db: TestDb) {
     let server = Server::start().await;
@@ -167,23 +243,26 @@ async fn refused_email_delays_no_other_email_of_its_member(db: TestDb) {
     change_password(&db).await;
     assert_problem(app.settle().await, "mail", ProblemKind::Failing, "the mail server returned 554");
     assert_eq!(server.received("Subject"), ["Security notice"]);
-    assert_problem(app.advance(DAY).await, "mail", ProblemKind::Quarantined, "the mail server returned 554");
+    assert!(!is_undeliverable(&db).await);
+    let transcript = app.advance(DAY).await.unwrap().to_string();
+    assert!(transcript.contains("mail gave up #1") && is_undeliverable(&db).await, "{transcript}");
     change_password(&db).await;
-    app.expect_problem("mail").settle().await.unwrap();
+    app.settle().await.unwrap();
     assert_eq!(server.received("Subject"), ["Security notice"; 2]);
 }
 
 #[databases(postgres)]
-async fn malformed_address_is_quarantined_at_once(db: TestDb) {
+async fn malformed_address_is_given_up_at_once(db: TestDb) {
     let server = Server::start().await;
     let app = server.deploy(&db).await;
     register(&db, "ada").await;
-    let transcript = assert_problem(app.settle().await, "mail", ProblemKind::Quarantined, "permanent error");
-    assert!(calls(&transcript).is_empty());
+    let transcript = app.settle().await.unwrap();
+    assert!(transcript.to_string().contains("mail gave up #1 member.registered: permanent error"), "{transcript}");
+    assert!(calls(&transcript).is_empty() && is_undeliverable(&db).await);
 }
 
 #[databases(postgres)]
-async fn text_with_more_than_an_address_is_quarantined_at_once(db: TestDb) {
+async fn text_with_more_than_an_address_is_given_up_at_once(db: TestDb) {
     let server = Server::start().await;
     let app = server.deploy(&db).await;
     let texts = [
@@ -195,9 +274,9 @@ async fn text_with_more_than_an_address_is_quarantined_at_once(db: TestDb) {
     for text in texts {
         register(&db, text).await;
     }
-    app.expect_problem("mail").settle().await.unwrap();
+    let transcript = app.settle().await.unwrap().to_string();
     assert_eq!(server.received("To"), [""; 0]);
-    assert_eq!(db.texts("SELECT reason FROM outbox_consumer_parked").await, ["quarantined"; 4]);
+    assert_eq!(transcript.matches("mail gave up").count(), 4, "{transcript}");
 }
 
 #[databases(postgres)]

@@ -1,14 +1,16 @@
 """An SMTP server for `email.rs`. Prints its port, and appends each message to the file `received` in its directory.
 
 It refuses every message while the file `down` exists, and one whose subject is in the file `refused`. Its replies
-to the recipients `unknown` and `garbled` quote their address.
+to the recipients `unknown` and `garbled` quote their address. It requires a login with the password `secret`.
 """
 
 import asyncio
+import logging
+import warnings
 from email import message_from_bytes
 from pathlib import Path
 
-from aiosmtpd.smtp import SMTP
+from aiosmtpd.smtp import SMTP, AuthResult
 
 
 class Handler:
@@ -30,8 +32,18 @@ class Handler:
         return "250 OK"
 
 
+def authenticate(_server, _session, _envelope, _mechanism, login):
+    return AuthResult(success=login.password == b"secret", handled=False)
+
+
+def connect():
+    return SMTP(Handler(), hostname="test", authenticator=authenticate, auth_required=True, auth_require_tls=False)
+
+
 async def main():
-    server = await asyncio.get_running_loop().create_server(lambda: SMTP(Handler(), hostname="test"), "127.0.0.1", 0)
+    warnings.simplefilter("ignore")
+    logging.disable(logging.WARNING)
+    server = await asyncio.get_running_loop().create_server(connect, "127.0.0.1", 0)
     print(server.sockets[0].getsockname()[1], flush=True)
     await server.serve_forever()
 

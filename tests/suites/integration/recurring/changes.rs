@@ -15,7 +15,7 @@ use outbox_test_support::{
 };
 use sea_orm::ConnectionTrait as _;
 
-use super::{Errand, MopDue, appended, at, cron::cron, multiples_of, run};
+use super::{Errand, MopDue, appended, at, multiples_of, run};
 
 /// Returns the hour at which a day of January begins. Later days fall into the next months.
 const fn day(number: i64) -> i64 {
@@ -28,7 +28,10 @@ const fn day(number: i64) -> i64 {
 async fn monthly(db: &TestDb, deployments: &[(&[u32], i64)]) -> Vec<(u32, u32)> {
     let mut start = day(-15);
     for &(days, end) in deployments {
-        let declare = |day| release(db, cron(&format!("0 0 {day} * *"), "UTC").unwrap());
+        let declare = |day| {
+            let monthly = outbox_runtime::job::cron(&format!("0 0 {day} * *"), "UTC").unwrap();
+            release(db, move |after| monthly.next_after(after))
+        };
         if !days.is_empty() {
             drop(run(days.iter().map(declare).collect(), start, end).await);
         }

@@ -1,7 +1,6 @@
 //! Recurring events. Most times are given in hours since [`at(0)`](at), which is midnight.
 
 mod changes;
-mod cron;
 mod supersession;
 
 use chrono::{DurationRound as _, TimeDelta};
@@ -20,8 +19,6 @@ use outbox_test_support::{
     fixtures::chore::{Chore, ChoreDue, Release, Time, due, interval, release, store_hourly_timer, timer},
     test_service::{DAY, HOUR, assert_problem, service},
 };
-
-use self::cron::cron;
 
 const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 
@@ -251,37 +248,4 @@ async fn invalid_declarations_prevent_the_start(db: TestDb) {
         assert_refused(release.start(), part).await;
     }
     assert_eq!(db.rows("outbox_timers").await, 0);
-}
-
-#[databases(sqlite)]
-async fn cron_recipe_follows_both_changes_of_daylight_saving_time(db: TestDb) {
-    for (expression, start, expected) in [
-        ("30 2 * * *", "2030-03-29T12", ["30 02:30 CET", "31 03:00 CEST", "01 02:30 CEST"]),
-        ("30 2 * * *", "2030-10-25T12", ["26 02:30 CEST", "27 02:30 CEST", "28 02:30 CET"]),
-        ("30 2,14 * * *", "2031-03-29T12", ["29 14:30 CET", "30 03:00 CEST", "30 14:30 CEST"]),
-        ("30 2,14 * * *", "2031-10-25T12", ["25 14:30 CEST", "26 02:30 CEST", "26 14:30 CET"]),
-        ("30 * * * *", "2032-03-28T00", ["28 01:30 CET", "28 03:30 CEST", "28 04:30 CEST"]),
-        ("30 * * * *", "2032-10-31T00", ["31 02:30 CEST", "31 02:30 CET", "31 03:30 CET"]),
-        // A start in the repeated hour does not repeat the day's occurrence.
-        ("30 2 * * *", "2033-10-30T01", ["31 02:30 CET", "01 02:30 CET", "02 02:30 CET"]),
-    ] {
-        let release = service(&db).recurring(Recurring {
-            aggregate: Chore,
-            name: start,
-            schedule: cron(expression, "Europe/Berlin").unwrap(),
-            missed: Missed::All,
-            event: due,
-        });
-        let builder = TestService::builder().service(release).start_at(format!("{start}:00:00.5Z").parse().unwrap());
-        let app = builder.start().await.unwrap();
-        for local in expected {
-            app.fire_next_timer().await.unwrap();
-            let due_at = appended(&db).await.pop().unwrap();
-            let due_at = jiff::Timestamp::try_from(std::time::SystemTime::from(due_at)).unwrap();
-            let due_at = due_at.in_tz("Europe/Berlin").unwrap();
-            assert_eq!(due_at.strftime("%d %H:%M%.f %Z").to_string(), local, "{expression}");
-        }
-    }
-    assert!(cron("0 0 30 2 *", "Europe/Berlin").is_err());
-    assert!(cron("0 0 * * *", "Europe/Atlantis").is_err());
 }

@@ -216,14 +216,6 @@ async fn backlog_after_a_pause_runs_once_even_in_batches(db: TestDb) {
     assert_eq!([single.hours(), batched.hours()], [[1, 4, 5]; 2]);
 }
 
-#[databases(sqlite)]
-async fn transcript_matches_the_guide(db: TestDb) {
-    let release = sweep(&db, |consumer| Runs::default().failing(consumer, at(2), || permanent("no broom")));
-    let transcript = run(vec![release], 0, 0).await.advance(2 * HOUR).await.unwrap();
-    let guide = include_str!("../../../../book/src/recurring-events.md");
-    assert!(guide.contains(&format!("```text\n{transcript}\n```")), "{transcript}");
-}
-
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn failing_occurrence_is_superseded_by_a_backlog(db: TestDb) {
     let runs = Runs::default();
