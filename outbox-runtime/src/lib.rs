@@ -58,6 +58,8 @@ mod fault;
 #[cfg(feature = "_database")]
 pub mod job;
 #[cfg(feature = "_database")]
+pub mod live;
+#[cfg(feature = "_database")]
 pub mod notify;
 pub mod prelude;
 #[cfg(feature = "_database")]
@@ -147,6 +149,9 @@ pub use consumer::{Consumer, Delivery, HandlerError, Projection};
 pub use db::{StoreError, Tx, TxError, outside_transaction};
 #[doc(inline)]
 pub use event::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload};
+#[cfg(feature = "_database")]
+#[doc(inline)]
+pub use live::Live;
 /// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.
 ///
 /// ```

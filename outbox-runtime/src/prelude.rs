@@ -18,6 +18,7 @@ pub use crate::{
         ConsumerBuilder, ProjectionBuilder,
         effects::{EffectOutcome, Effects},
     },
+    live::{Live, Watch as _, Watched},
     outside_transaction, transact, transact_with,
     transport::{DatabaseTransport, Destination, PublishError, Publisher, Source, StartFrom, Transport},
 };

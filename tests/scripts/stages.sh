@@ -335,11 +335,13 @@ stage_browser() {
   require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:python3-selenium
   OUTBOX_TEST_SELENIUM_PYTHON=$("$LOCATE" python3-selenium)
   export OUTBOX_TEST_SELENIUM_PYTHON
-  stage_build
+  stage_build live
   require_databases
   nextest 'test(::stage_browser)' --profile full
   [[ $filter ]] || TMPDIR=$SCRATCH run_quietly "$OUTBOX_TEST_SELENIUM_PYTHON" -B \
     tests/suites/integration/dashboard/browser/quickstart.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
+  [[ $filter ]] || TMPDIR=$SCRATCH run_quietly "$OUTBOX_TEST_SELENIUM_PYTHON" -B \
+    tests/suites/integration/live/browser.py "$CARGO_TARGET_DIR/debug/live" target/screenshots
 }
 
 stage_crash_matrix() {

@@ -215,3 +215,6 @@ struct Errors;
 
 #[doc = include_str!("../../book/src/glossary.md")]
 struct Glossary;
+
+#[doc = include_str!("../../book/src/live-updates.md")]
+struct LiveUpdates;

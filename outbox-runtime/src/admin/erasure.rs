@@ -209,6 +209,7 @@ pub async fn history(
     entries.retain(|entry| entry.tenant.as_deref() == tenant);
     let subscriptions = stats::subscriptions::list(db).await?;
     let mut unexamined: Vec<String> = subscriptions.into_iter().map(|subscription| subscription.consumer).collect();
+    unexamined.retain(|name| name != crate::store::outbox::subscriptions::LIVE);
     for inbox in inboxes {
         let examined = stats::names::consumers(inbox).await?;
         unexamined.retain(|name| !examined.contains(name));

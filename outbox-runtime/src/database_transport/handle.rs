@@ -1,10 +1,21 @@
 //! The public handle of the database transport.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
+use futures_util::future::BoxFuture;
 use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
 
-use super::{error::DatabaseTransportError, options::Options, reader::ReaderHandle, source::DatabaseSource};
+use super::{
+    error::DatabaseTransportError,
+    options::Options,
+    reader::{Member, ReaderHandle},
+    source::DatabaseSource,
+    tail::{Tail, TailSink},
+};
 use crate::{
     event::{BoxError, Envelope, RECIPIENT_HEADER, REPLAY_HEADER},
     notify::signal,
@@ -119,6 +130,35 @@ impl DatabaseTransport {
         DatabaseSource::new(self.db.clone(), self.options.clone(), Arc::clone(&self.reader))
     }
 
+    /// Returns the transport whose publisher has this destination, even through wrappers.
+    pub(crate) fn of(destination: &Destination) -> Option<Self> {
+        destination.transport.as_deref()?.downcast_ref().cloned()
+    }
+
+    pub(crate) fn db(&self) -> &DatabaseConnection {
+        &self.db
+    }
+
+    /// Passes the feed's new events to `sink` until that is dropped, and waits until it has its first state.
+    ///
+    /// Await the returned future after dropping the sink, to wait until the reader has finished with it.
+    pub(crate) async fn add_tail(
+        &self,
+        sink: Weak<dyn TailSink>,
+        peers_connected: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
+        let (started, detached) = (CancellationToken::new(), CancellationToken::new());
+        let (starting, attached) = (started.clone().drop_guard(), detached.clone().drop_guard());
+        let tail = Tail::new(sink, self.options.clone(), peers_connected, starting, attached);
+        self.reader.add(&self.db, Member::Tail(Box::new(tail)));
+        started.cancelled().await;
+        let wakeup = Arc::clone(&self.reader.wakeup);
+        Box::pin(async move {
+            wakeup.notify_one();
+            detached.cancelled().await;
+        })
+    }
+
     async fn replay(&self, event: &Envelope) -> Result<(), DatabaseTransportError> {
         let db = &self.db;
         let event_id = event.context.event_id;
@@ -150,7 +190,9 @@ impl Publisher for DatabaseTransport {
     }
 
     fn destination(&self) -> Destination {
-        Destination::database()
+        let mut destination = Destination::database();
+        destination.transport = Some(Arc::new(self.clone()));
+        destination
     }
 }
 

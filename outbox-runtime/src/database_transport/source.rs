@@ -7,7 +7,11 @@ use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
-    buffer::Buffer, error::DatabaseTransportError, options::Options, reader::ReaderHandle, subscribe::subscribe,
+    buffer::Buffer,
+    error::DatabaseTransportError,
+    options::Options,
+    reader::{Member, ReaderHandle},
+    subscribe::subscribe,
     subscriber::Subscriber,
 };
 use crate::{
@@ -77,7 +81,7 @@ impl Source for DatabaseSource {
         if let Some(assignment) = &consumer.assignment {
             assignment.watch(Arc::clone(&self.reader.wakeup));
         }
-        self.reader.add(&self.db, subscriber);
+        self.reader.add(&self.db, Member::Source(Box::new(subscriber)));
         let _ = consumer.subscription.set(subscription.clone());
         self.subscription = Some(subscription);
         self.connection = Some((buffer, detached, consumer.clone()));

@@ -1,4 +1,4 @@
-//! Creates a subscription, or resumes one.
+//! Creates a subscription, or resumes one. Also prepares the feed for a tail, which has none.
 
 use sea_orm::DatabaseConnection;
 
@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{feed_writer, history, history::SCAN_TIMEOUT, subscriptions},
+        outbox::{feed, feed_writer, history, history::SCAN_TIMEOUT, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -45,6 +45,17 @@ pub(crate) async fn subscribe(
     }
     let is_complete = is_first && subscription.next_position == 1;
     Ok(Subscription { log: db.clone(), id: subscription.id, is_complete })
+}
+
+/// Makes sure that the feed exists. With `may_claim`, also makes events reach it, unless they go to a broker instead.
+pub(crate) async fn prepare_tail(db: &DatabaseConnection, may_claim: bool) -> Result<(), StoreError> {
+    if subscriptions::feed_state(db).await?.receives_events() {
+        Ok(())
+    } else if may_claim && subscriptions::find_broker(db).await?.is_none() {
+        with_timeout(SCAN_TIMEOUT, without_deadlines(subscriptions::create_for_live(db))).await
+    } else {
+        feed::initialize(db).await
+    }
 }
 
 async fn create(db: &DatabaseConnection, consumer: &ConsumerInfo) -> Result<(), DatabaseTransportError> {

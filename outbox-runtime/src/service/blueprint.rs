@@ -2,6 +2,7 @@
 
 use sea_orm::DatabaseConnection;
 
+use super::live::AddedLive;
 use crate::{consumer::ConsumerBuilder, recurring::Declaration};
 
 /// The work of a service on an outbox.
@@ -23,6 +24,7 @@ pub(crate) struct Blueprint {
     pub(crate) db: Option<DatabaseConnection>,
     pub(crate) duties: Vec<(DatabaseConnection, Duty)>,
     pub(crate) recurring: Vec<Declaration>,
+    pub(crate) live: Vec<AddedLive>,
     /// Each consumer, and the database whose feed it reads.
     pub(crate) consumers: Vec<(ConsumerBuilder, Option<DatabaseConnection>)>,
 }

@@ -19,6 +19,7 @@ use super::{
     checks::is_same_outbox,
     error::ServiceError,
     helpers::{start_recurring, start_timers, start_verification},
+    live::AddedLive,
     secrets::Clearing,
     status::ServiceStatus,
     supervisor::{Stop, Supervisor, SupervisorTask, failure, spawn},
@@ -26,6 +27,7 @@ use super::{
 use crate::{
     admin::periodic::VerifyTarget,
     consumer::{ConsumerBuilder, ConsumerError},
+    live::Live,
     recurring::Declaration,
     relay::{RelayError, RelayStatus},
     retention::{CleanupConfig, LogRetention},
@@ -33,7 +35,7 @@ use crate::{
         migrations::{check_outbox, pin_schemas},
         outbox::subscriptions::feed_state,
     },
-    transport::BoxSource,
+    transport::{BoxSource, BoxTransport},
 };
 
 pub(super) struct AddedConsumer {
@@ -67,6 +69,9 @@ pub(super) struct Components {
     pub(super) inbox_retention: Option<Duration>,
     pub(super) consumers: Vec<AddedConsumer>,
     pub(super) recurring: Vec<Declaration>,
+    /// Moved to `added_live` once the transport is known.
+    pub(super) live: Vec<Live>,
+    pub(super) added_live: Vec<AddedLive>,
     #[cfg(feature = "testing")]
     pub(super) duties: Vec<Result<(DatabaseConnection, Duty), RelayError>>,
     /// The current and first names of the consumers.
@@ -112,16 +117,29 @@ impl Components {
         self.timers.push(db);
     }
 
+    pub(super) fn prepare_live(&mut self, transport: &BoxTransport, omits_relay: bool) -> Result<(), ServiceError> {
+        for live in self.live.drain(..) {
+            self.added_live.push(AddedLive::new(live, transport, !omits_relay)?);
+        }
+        Ok(())
+    }
+
+    /// Returns the database of each consumer that reads the database transport.
+    fn feeds(&self) -> Vec<DatabaseConnection> {
+        self.consumers.iter().filter_map(|consumer| consumer.feed.clone()).collect()
+    }
+
     /// Refuses a relay and a subscription that exclude each other. The relay starts last, so neither would notice.
     fn check_routes(&self) -> BoxFuture<'static, Result<(), ServiceError>> {
         let relayed = self.relayed.clone();
-        let feeds: Vec<_> = self.consumers.iter().filter_map(|consumer| consumer.feed.clone()).collect();
+        let mut feeds: Vec<_> = self.feeds().into_iter().map(|db| (db, "a consumer")).collect();
+        feeds.extend(self.added_live.iter().map(|live| (live.db().clone(), "`live`")));
         Box::pin(async move {
             for db in &relayed {
-                for feed in &feeds {
+                for (feed, reader) in &feeds {
                     if is_same_outbox(db, feed).await? && !feed_state(db).await?.has_fanout {
-                        let problem = "a consumer of this service reads the database transport";
-                        return Err(RelayError::OtherTransport(problem.into()).into());
+                        let problem = format!("{reader} of this service reads the database transport");
+                        return Err(RelayError::OtherTransport(problem).into());
                     }
                 }
             }
@@ -215,8 +233,11 @@ impl Components {
                 check_outbox(db).await?;
             }
         }
+        for live in &self.added_live {
+            check_feed(live.db()).await?;
+        }
         let consumers = self.consumers.into_iter().map(|consumer| (consumer.builder, consumer.feed)).collect();
-        Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, consumers })
+        Ok(Blueprint { db: self.outbox, duties, recurring: self.recurring, live: self.added_live, consumers })
     }
 
     pub(super) fn start(mut self) -> BoxFuture<'static, Result<(ServiceStatus, SupervisorTask), ServiceError>> {
@@ -231,6 +252,7 @@ impl Components {
             if self.consumers.is_empty() {
                 self.connected.cancel();
             }
+            let feeds = self.feeds();
             let mut supervisor = Supervisor::default();
             if let Some(interval) = self.verify_interval {
                 let shutdown = supervisor.shutdown.clone();
@@ -263,6 +285,16 @@ impl Components {
                     Err(error) => {
                         supervisor.stop(Vec::new()).await;
                         return Err(error.into());
+                    }
+                }
+            }
+            // A relay beside the feed has now stored its setting.
+            for live in self.added_live {
+                match Box::pin(live.start(&feeds, self.feed_connected.clone())).await {
+                    Ok(stop) => supervisor.helpers.push(stop),
+                    Err(error) => {
+                        supervisor.stop(Vec::new()).await;
+                        return Err(error);
                     }
                 }
             }

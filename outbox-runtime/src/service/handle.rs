@@ -30,6 +30,7 @@ use crate::{
     },
     event::{BoxError, EventOf, job::JOB_CONSUMER, local::linked_types},
     job::{self, Job, Run},
+    live::Live,
     recurring::{Declaration, Recurring, Schedule},
     retention::{CleanupConfig, LogRetention, Retention},
     store::outbox::local_types,
@@ -433,6 +434,16 @@ impl ServiceBuilder {
         self
     }
 
+    /// Sends every committed event to the streams of `live`, in each process that calls this.
+    ///
+    /// Requires the database transport, alone or beside a broker. See [`Live`].
+    #[doc(alias("broadcast", "server-sent events", "websocket"))]
+    pub fn live(mut self, live: &Live) -> Self {
+        self.database("live");
+        self.components.live.push(live.clone());
+        self
+    }
+
     /// Adds a relay with its own database and publisher. A service needs at most one per outbox. Requires the `relay`
     /// feature.
     #[cfg(feature = "relay")]
@@ -584,6 +595,7 @@ impl ServiceBuilder {
                 let source = source.map_or_else(|| transport.source(consumer.first_name()), Ok);
                 self.components.add_consumer(consumer, source.map_err(ServiceError::Transport)?);
             }
+            self.components.prepare_live(&transport, self.omits_relay)?;
             self.components.check_retention().await?;
             Ok(self.components)
         })

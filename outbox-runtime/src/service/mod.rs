@@ -15,6 +15,7 @@ mod components;
 mod error;
 mod handle;
 mod helpers;
+mod live;
 #[cfg(feature = "schema-lock")]
 mod lock;
 #[cfg_attr(not(feature = "relay"), path = "no_relay.rs")]
@@ -29,4 +30,6 @@ pub use error::ServiceError;
 pub use handle::{Service, ServiceBuilder};
 #[cfg(feature = "testing")]
 pub(crate) use helpers::start_runner;
+#[cfg(feature = "testing")]
+pub(crate) use live::AddedLive;
 pub use status::ServiceStatus;

@@ -4,7 +4,7 @@
 //! timeout were optional methods, a wrapper could forget one and silently disable its check. A publisher therefore
 //! returns them together, in one required `Destination`.
 
-use std::{sync::Arc, time::Duration};
+use std::{any::Any, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, TryFutureExt as _, try_join};
 
@@ -22,6 +22,9 @@ pub struct Destination {
     #[debug(skip)]
     pub(crate) identify: Option<Arc<IdentifyFn>>,
     pub(crate) client_timeout: Option<Duration>,
+    /// The database transport itself, whose type this module cannot name.
+    #[debug(skip)]
+    pub(crate) transport: Option<Arc<dyn Any + Send + Sync>>,
     kind: Kind,
 }
 
@@ -41,7 +44,7 @@ impl Destination {
     /// A relay with this destination is refused if a broker's [identity](Self::identified_by) is recorded for its
     /// outbox. Otherwise, it shares the outbox with any other relay.
     pub fn unchecked() -> Self {
-        Self { label: None, identify: None, client_timeout: None, kind: Kind::Other }
+        Self { label: None, identify: None, client_timeout: None, transport: None, kind: Kind::Other }
     }
 
     /// Describes a broker, so that a relay can refuse to share its outbox with one that publishes elsewhere.
@@ -102,7 +105,7 @@ impl Destination {
         };
         let label = self.label.into_iter().chain(other.label).reduce(|first, second| format!("{first} and {second}"));
         let client_timeout = self.client_timeout.max(other.client_timeout);
-        let combined = Self { label, identify: None, client_timeout, kind };
+        let combined = Self { label, identify: None, client_timeout, transport: None, kind };
         match (self.identify, other.identify) {
             (Some(first), Some(second)) => combined.identified_with_hint(move |hint| {
                 let (first_hint, second_hint) = hint.as_deref().and_then(|hint| hint.rsplit_once(", ")).unzip();

@@ -5,3 +5,4 @@ extern crate outbox_test_macros;
 
 mod give_up;
 mod jobs;
+mod live;

@@ -1,4 +1,4 @@
-//! Reads pages of the feed, and passes their events to the buffers of the sources.
+//! Reads pages of the feed, and passes their events to the buffers of the sources and to the tails.
 //!
 //! A failed read affects only the sources at its position.
 
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::state::{RETRY_DELAY, ReaderState, step};
 use crate::{
-    database_transport::{error::is_permanent, page, subscriber::Subscriber},
+    database_transport::{error::is_permanent, page, subscriber::Subscriber, tail::Tail},
     db::StoreError,
 };
 
@@ -22,13 +22,14 @@ pub(super) struct PageDelivery {
 }
 
 impl PageDelivery {
-    /// Returns the lowest position from `after` onwards at which a source needs events.
+    /// Returns the lowest position from `after` onwards at which a source or tail needs events.
     pub(super) fn demand(&self, state: &ReaderState, after: i64) -> Option<i64> {
         let is_due = |at: &i64| {
             (after..state.last.end).contains(at)
                 && self.failed_reads.get(at).is_none_or(|(failed_at, _)| failed_at.elapsed() >= RETRY_DELAY)
         };
-        state.subscribers.iter().filter_map(Subscriber::demand).filter(is_due).min()
+        let of_tails = state.tails.iter().filter_map(Tail::position);
+        state.subscribers.iter().filter_map(Subscriber::demand).chain(of_tails).filter(is_due).min()
     }
 
     /// Passes a page to the sources that need it, and returns the position reached.
@@ -46,6 +47,9 @@ impl PageDelivery {
                         subscriber.receive(&entries, end);
                     }
                 }
+                for tail in &mut state.tails {
+                    tail.receive(&entries, start, end);
+                }
                 return Ok(end);
             }
             Ok(None) => {
@@ -60,6 +64,10 @@ impl PageDelivery {
             }
             Err(error) => error,
         };
+        for tail in state.tails.iter_mut().filter(|tail| tail.position() == Some(start)) {
+            tail.fail(&error);
+            state.schedule.polls.poll_now(Instant::now());
+        }
         if error.is_connection_lost() {
             state.schedule.polls.poll_now(Instant::now());
         }

@@ -4,8 +4,9 @@
 //!
 //! - `maintenance` deletes the rows that are no longer needed.
 //! - `polling` publishes pending events, and finds the end of the feed.
-//! - `delivery` passes the feed's events to the sources.
+//! - `delivery` passes the feed's events to the sources, and to the tails of live streams.
 //! - `membership` stores their cursors, and divides the work with other instances.
+//! - `usage` checks for the tails whether events reach the feed.
 //!
 //! Readers expect the feed to lose its tail. If the server or the last known row changes, they drop their buffers and
 //! return to their stored cursors. Each delivery checks the server too.
@@ -17,6 +18,7 @@ mod poll_schedule;
 mod polling;
 mod schedule;
 mod state;
+mod usage;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -34,24 +36,30 @@ use self::{
     membership::ChallengeWatch,
     polling::FeedPoller,
     state::{RETRY_DELAY, ReaderState, step},
+    usage::UsageWatch,
 };
-use super::{error::is_permanent, subscriber::Subscriber};
+use super::{error::is_permanent, subscriber::Subscriber, tail::Tail};
 use crate::{
     db::{ServicePool, StoreError, WatchProbe, tick},
     telemetry::chain,
     transport::SourceError,
 };
 
-/// Starts the task on first use. The task ends once this is dropped and every source has left.
+pub(super) enum Member {
+    Source(Box<Subscriber>),
+    Tail(Box<Tail>),
+}
+
+/// Starts the task on first use. The task ends once this is dropped and every member has left.
 #[derive(Debug, Default)]
 pub(super) struct ReaderHandle {
-    added: Mutex<Option<UnboundedSender<Subscriber>>>,
+    added: Mutex<Option<UnboundedSender<Member>>>,
     pub(super) wakeup: Arc<Notify>,
 }
 
 impl ReaderHandle {
-    /// Drops `subscriber` if the runtime is shutting down.
-    pub(super) fn add(&self, db: &DatabaseConnection, subscriber: Subscriber) {
+    /// Drops `member` if the runtime is shutting down.
+    pub(super) fn add(&self, db: &DatabaseConnection, member: Member) {
         let mut slot = self.added.lock().unwrap_or_else(PoisonError::into_inner);
         let sender = slot.take().filter(|sender| !sender.is_closed()).unwrap_or_else(|| {
             let (sender, mut added) = unbounded_channel();
@@ -65,7 +73,7 @@ impl ReaderHandle {
             });
             sender
         });
-        let _ = slot.insert(sender).send(subscriber);
+        let _ = slot.insert(sender).send(member);
     }
 }
 
@@ -75,6 +83,7 @@ struct Reader {
     poller: FeedPoller,
     delivery: PageDelivery,
     challenges: ChallengeWatch,
+    usage: UsageWatch,
 }
 
 impl Reader {
@@ -86,17 +95,18 @@ impl Reader {
             poller: FeedPoller::new(WatchProbe::new(db, tick::PERIOD)),
             delivery: PageDelivery::default(),
             challenges: ChallengeWatch::new(WatchProbe::new(db, tick::PERIOD)),
+            usage: UsageWatch::new(WatchProbe::new(db, tick::PERIOD)),
         }
     }
 
-    /// Runs until every source has left.
-    async fn run(mut self, first: Subscriber, added: &mut UnboundedReceiver<Subscriber>, wakeup: &Notify) {
+    /// Runs until every member has left.
+    async fn run(mut self, first: Member, added: &mut UnboundedReceiver<Member>, wakeup: &Notify) {
         self.add(first);
         loop {
             if let Err(error) = self.turn().await {
                 self.fail(error).await;
             }
-            if self.state.subscribers.is_empty() {
+            if self.state.is_empty() {
                 return;
             }
             let now = Instant::now();
@@ -104,9 +114,10 @@ impl Reader {
             let has_work = next_turn <= now || self.delivery.demand(&self.state, 0).is_some();
             tokio::select! {
                 biased;
-                Some(subscriber) = added.recv() => self.add(subscriber),
+                Some(member) = added.recv() => self.add(member),
                 () = self.poller.wait(&mut self.state, now) => {}
                 reading = self.challenges.next() => membership::answer_challenge(&mut self.state, reading),
+                () = self.usage.wait() => {}
                 () = std::future::ready(()), if has_work => {}
                 () = wakeup.notified() => {}
                 () = sleep_until(next_turn) => {}
@@ -114,12 +125,18 @@ impl Reader {
         }
     }
 
-    fn add(&mut self, subscriber: Subscriber) {
+    fn add(&mut self, member: Member) {
         #[cfg(feature = "postgres")]
-        if let Some(direct) = &subscriber.options.listen {
+        if let Some(direct) = match &member {
+            Member::Source(subscriber) => &subscriber.options.listen,
+            Member::Tail(tail) => &tail.options.listen,
+        } {
             self.poller.listen(self.pool.idle(), direct);
         }
-        self.state.subscribers.push(subscriber);
+        match member {
+            Member::Source(subscriber) => self.state.subscribers.push(*subscriber),
+            Member::Tail(tail) => self.state.tails.push(*tail),
+        }
         let (interval, now) = (self.state.shortest(|options| options.poll_interval), Instant::now());
         self.state.schedule.polls.poll_now(now);
         self.state.schedule.polls.restart_backoff(interval);
@@ -135,15 +152,20 @@ impl Reader {
         {
             tracing::warn!(error = chain(&error), "failed to leave a subscription; waiting for its lease to expire");
         }
-        if state.subscribers.is_empty() {
+        state.tails.retain(|tail| !tail.is_closed());
+        if state.is_empty() {
             return Ok(());
         }
         membership::follow_assignments(state).await;
         if maintenance::is_due(state) {
             step(Box::pin(maintenance::run(state))).await?;
         }
+        if self.usage.is_due(state) {
+            step(Box::pin(self.usage.check(state))).await?;
+        }
         if state.schedule.polls.is_due(Instant::now()) {
             step(Box::pin(self.poller.poll(state))).await?;
+            self.usage.update_tails(state);
         }
         // Sources at similar positions share a page, and each gets one per turn.
         let mut after = 0;
@@ -158,11 +180,16 @@ impl Reader {
         Ok(())
     }
 
-    /// Reports an error that affects every source.
+    /// Reports an error that affects every member.
     async fn fail(&mut self, error: StoreError) {
         let (state, error) = (&mut self.state, Arc::new(error));
         state.schedule.polls.record_outage(Instant::now());
+        for tail in &mut state.tails {
+            tail.fail(&error);
+            state.schedule.polls.poll_now(Instant::now());
+        }
         if is_permanent(&error) {
+            state.tails.clear();
             for subscriber in state.subscribers.drain(..) {
                 subscriber.buffer.set_error(SourceError::fatal(Arc::clone(&error)));
             }

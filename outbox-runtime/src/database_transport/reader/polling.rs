@@ -6,7 +6,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{poll_schedule::PollOutcome, state::ReaderState};
 use crate::{
-    database_transport::subscriber::Subscriber,
+    database_transport::{subscriber::Subscriber, tail::Tail},
     db::{Dialect, Reading, StoreError, WatchProbe},
     notify::{
         ListenerState,
@@ -67,7 +67,9 @@ impl FeedPoller {
     pub(super) async fn poll(&mut self, state: &mut ReaderState) -> Result<(), StoreError> {
         let hints = (self.local.borrow_and_update().hints, self.remote.borrow_and_update().signals.hints);
         // The first batch waits for the other consumers of the service, which could otherwise find older events.
-        let may_publish = state.last.end > 1 || state.subscribers.iter().any(Subscriber::may_publish);
+        let may_publish = state.last.end > 1
+            || state.subscribers.iter().any(Subscriber::may_publish)
+            || state.tails.iter().any(Tail::are_peers_connected);
         let poll = state.feed_writer.poll(&state.db, state.last.id, may_publish).await?;
         if !poll.is_intact {
             if state.last.end > 0 {
@@ -75,6 +77,7 @@ impl FeedPoller {
             }
             state.feed_writer = FeedWriter::default();
             state.rewind(|_| true);
+            state.tails.iter_mut().for_each(Tail::reset);
         }
         // A relay counts the events itself.
         if poll.published > 0 && !poll.has_fanout {

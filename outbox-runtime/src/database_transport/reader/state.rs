@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::schedule::ReaderSchedule;
 use crate::{
-    database_transport::{options::Options, subscriber::Subscriber},
+    database_transport::{options::Options, subscriber::Subscriber, tail::Tail},
     db::{StoreError, with_timeout},
     store::outbox::{feed::Batch, feed_writer::FeedWriter},
     telemetry::without_logging,
@@ -25,6 +25,7 @@ pub(super) struct ReaderState {
     /// The `database` label of metrics.
     pub(super) label: Arc<str>,
     pub(super) subscribers: Vec<Subscriber>,
+    pub(super) tails: Vec<Tail>,
     pub(super) feed_writer: FeedWriter,
     /// The known end of the feed. Every position in memory is valid as long as this batch exists.
     pub(super) last: Batch,
@@ -37,15 +38,21 @@ impl ReaderState {
             db,
             label: Arc::default(),
             subscribers: Vec::new(),
+            tails: Vec::new(),
             feed_writer: FeedWriter::default(),
             last: Batch::default(),
             schedule: ReaderSchedule::new(Instant::now()),
         }
     }
 
-    /// Returns the shortest value of an option among the sources.
+    pub(super) fn is_empty(&self) -> bool {
+        self.subscribers.is_empty() && self.tails.is_empty()
+    }
+
+    /// Returns the shortest value of an option among the sources and tails.
     pub(super) fn shortest(&self, option: fn(&Options) -> Duration) -> Duration {
-        self.subscribers.iter().map(|subscriber| option(&subscriber.options)).min().unwrap_or_default()
+        let of_tails = self.tails.iter().map(|tail| &tail.options);
+        self.subscribers.iter().map(|one| &one.options).chain(of_tails).map(option).min().unwrap_or_default()
     }
 
     /// Drops the buffered events of the matching sources, which then return to their stored cursors.

@@ -76,7 +76,7 @@ pub(crate) fn random_id() -> i64 {
 }
 
 /// Inserts the batch that all others follow, unless the feed has one. No subscription reads it.
-pub(super) async fn initialize(db: &DatabaseConnection) -> Result<(), StoreError> {
+pub(crate) async fn initialize(db: &DatabaseConnection) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let sql = format!(
         "INSERT INTO outbox_feed (first_position, next_position, stamp, event_ids)

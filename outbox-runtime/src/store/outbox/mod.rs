@@ -38,7 +38,7 @@
 //! - `outbox_feed_starts` has the periods whose events were published without the feed. The first subscription and the
 //!   first relay with `beside_feed` write it.
 //! - `outbox_subscriptions` has the consumers of the database transport. The transport writes, and operators delete.
-//!   Catch-ups and rebuilds write it to protect the log.
+//!   Catch-ups and rebuilds write it to protect the log. A service with live streams and no consumer inserts one row.
 //! - `outbox_subscribers` has heartbeats and cursors. The database transport writes it, and operators challenge quiet
 //!   rows.
 //! - `outbox_meta` has the revision, the lane count and the producer ID. `migrate` inserts, and operators update.

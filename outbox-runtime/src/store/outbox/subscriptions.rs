@@ -12,7 +12,10 @@ use super::{
     route::Route,
     segments,
 };
-use crate::db::{Dialect, FromRow, Params, StoreError, autocommit, execute_audited};
+use crate::db::{Dialect, FromRow, Params, StoreError, Subquery, autocommit, execute_audited};
+
+/// The name of the subscription that makes events reach the feed if only live streams read it.
+pub(crate) const LIVE: &str = "outbox.live";
 
 #[derive(Debug, FromRow)]
 pub(crate) struct Subscription {
@@ -39,6 +42,23 @@ pub(crate) async fn create(db: &DatabaseConnection, consumer: &str, protects_log
         dialect.keep_existing("consumer_name")
     );
     autocommit::execute(db, &dialect.statement(sql, [consumer.into(), feed::random_id().into()])).await.map(drop)
+}
+
+/// Creates the subscription [`LIVE`], unless it exists.
+///
+/// Its position is beyond any event, so it has no backlog and never delays cleanup, also in older releases. It has an
+/// inbox ID, so that no consumer can take it over.
+pub(crate) async fn create_for_live(db: &DatabaseConnection) -> Result<(), StoreError> {
+    const POSITION: i64 = 1 << 62;
+    let dialect = Dialect::of(db)?;
+    feed::initialize(db).await?;
+    segments::start_if_unused(db).await?;
+    let sql = format!(
+        "INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position, inbox_id)
+         VALUES ('{LIVE}', $1, {POSITION}, '{LIVE}') {}",
+        dialect.keep_existing("consumer_name")
+    );
+    autocommit::execute(db, &dialect.statement(sql, [feed::random_id().into()])).await.map(drop)
 }
 
 /// Keeps cleanup from deleting any event, until [`unprotect_log`]. With `renews`, an existing protection begins again.
@@ -121,6 +141,10 @@ impl FeedState {
         self.consumer.is_some()
     }
 
+    pub(crate) fn receives_events(&self) -> bool {
+        self.is_in_use() || self.has_fanout
+    }
+
     /// Describes why a relay must not start.
     #[cfg(any(feature = "relay", feature = "testing"))]
     pub(crate) fn find_conflict(&self) -> Option<String> {
@@ -135,6 +159,12 @@ pub(crate) async fn feed_state(db: &DatabaseConnection) -> Result<FeedState, Sto
                 (SELECT min(consumer_name) FROM outbox_subscriptions) AS consumer"
     );
     autocommit::fetch_one(db, &Dialect::of(db)?.statement(sql, [])).await
+}
+
+/// Reports work unless [`FeedState::receives_events`] is still `expected`.
+pub(crate) fn watch_usage(expected: bool) -> Subquery {
+    let negation = if expected { "NOT " } else { "" };
+    Subquery::when(&format!("{negation}(EXISTS (SELECT 1 FROM outbox_subscriptions) OR {HAS_FANOUT})"), [])
 }
 
 /// Returns evidence that the outbox is published only to a broker, with its remedy.

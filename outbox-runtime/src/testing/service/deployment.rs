@@ -82,6 +82,7 @@ impl Deployment {
             let mut deployment = Self::default();
             let mut consumers = Vec::new();
             let mut relayed = Vec::new();
+            let mut live = Vec::new();
             for (index, service) in services.into_iter().enumerate() {
                 if let Some(db) = &service.db
                     && check_outbox(db).await.is_ok()
@@ -92,6 +93,7 @@ impl Deployment {
                     deployment.outbox(&db).await?.1.add_duty(duty);
                     relayed.extend((duty == Duty::Relay).then_some(db));
                 }
+                live.extend(service.live);
                 consumers.extend(repeat(index).zip(service.consumers));
             }
             for outbox in &mut deployment.outboxes {
@@ -116,6 +118,10 @@ impl Deployment {
                     Some(db) => deployment.add_to_feed(stepper, &db).await?,
                     None => deployment.add_to_broker(stepper).await?,
                 }
+            }
+            for live in live {
+                let db = live.db().clone();
+                deployment.outbox(&db).await?.1.add_live(live).await?;
             }
             for db in relayed {
                 if let Some(problem) = subscriptions::feed_state(&db).await?.find_conflict() {

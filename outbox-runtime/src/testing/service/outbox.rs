@@ -7,11 +7,11 @@ use uuid::Uuid;
 
 use super::{error::TestError, queue::Message, recorder::Recorder, schedule::Schedule, worker::Worker};
 use crate::{
-    database_transport::page,
+    database_transport::{page, subscribe::prepare_tail, tail::TailSink as _},
     db::StoreError,
     event::{LOCAL_EVENT, has_redacted_fields, is_erasure},
     seed,
-    service::Duty,
+    service::{AddedLive, Duty},
     store::{
         outbox::{
             cursors, fanout,
@@ -28,8 +28,9 @@ use crate::{
 pub(super) struct Outbox {
     db: DatabaseConnection,
     duties: Vec<Duty>,
-    /// The last batch that the consumers have received. `None` unless one of them or the relay uses the feed.
+    /// The last batch that the consumers have received. `None` unless they, a `Live` or the relay use the feed.
     last: Option<Batch>,
+    live: Vec<AddedLive>,
     /// The events that await the broker.
     unpublished: Vec<Message>,
     /// Whether an erasure has changed the log since the queued events were read.
@@ -38,7 +39,7 @@ pub(super) struct Outbox {
 
 impl Outbox {
     pub(super) fn new(db: DatabaseConnection) -> Self {
-        Self { db, duties: Vec::new(), last: None, unpublished: Vec::new(), has_erased: false }
+        Self { db, duties: Vec::new(), last: None, live: Vec::new(), unpublished: Vec::new(), has_erased: false }
     }
 
     pub(super) fn db(&self) -> &DatabaseConnection {
@@ -71,6 +72,19 @@ impl Outbox {
         if subscriptions::feed_state(&self.db).await?.has_fanout {
             self.last = feed::last(&self.db).await?;
         }
+        Ok(())
+    }
+
+    /// Passes the feed's later events to the streams of `live`. Call this after the consumers have subscribed.
+    pub(super) async fn add_live(&mut self, live: AddedLive) -> Result<(), StoreError> {
+        prepare_tail(&self.db, live.may_claim_feed).await?;
+        if subscriptions::feed_state(&self.db).await?.receives_events() {
+            self.last = feed::last(&self.db).await?;
+            live.inlet.resync();
+        } else {
+            live.inlet.interrupt();
+        }
+        self.live.push(live);
         Ok(())
     }
 
@@ -122,7 +136,12 @@ impl Outbox {
         if last.end > start {
             stepping::date_batches(&self.db, start).await?;
         }
-        self.read_feed(start).await
+        let messages = self.read_feed(start).await?;
+        let events: Vec<_> = messages.iter().map(|message| &message.event).collect();
+        for live in &self.live {
+            live.inlet.receive(&events);
+        }
+        Ok(messages)
     }
 
     /// Reads the queued events again after an erasure, because a late consumer finds them erased.

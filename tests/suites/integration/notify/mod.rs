@@ -1,5 +1,4 @@
 //! Commit notifications.
 
 pub mod listener;
-pub mod live;
 pub mod signal;

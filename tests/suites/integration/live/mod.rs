@@ -1,0 +1,10 @@
+//! Live streams.
+
+mod delivery;
+mod example;
+mod load;
+mod outages;
+mod publishing;
+mod replica;
+mod selection;
+mod test_service;
