@@ -273,9 +273,13 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `generated(a, b)`: columns that the database supplies at an insert, and that the save reads back. In a new row, give
 ///   each `Generated::generated()`, or the `Default` of a type that lacks it. Any other value fails the save, except
 ///   in a key. A key that holds `generated()` need not be listed. `emit_with` puts the stored values in an event.
+/// - `changes(a, b, mask(c))`: stores the event `Changed` for each insert, delete, and update of a listed column, with the
+///   old and new values. Of a column in `mask`, it stores only the name. The root then implements `Tracked`, which writes
+///   an `ActiveModel`. The event never reaches a broker, so Debezium cannot publish this outbox. Children cannot be
+///   listed, and a projection cannot save the root. For a column with an `enum_name`, list that name in snake case.
 /// - `silent(…)`: the changes that need no event. Under a `TestService`, any other change to a stored root or child, and
-///   any delete, fails the test unless its transaction has an event, a scheduled timer or an erasure of that aggregate. Each
-///   entry is one of these:
+///   any delete, fails the test unless its transaction has an event, a scheduled timer or an erasure of that aggregate.
+///   `Changed` covers only a delete and the columns in `changes`. Each entry is one of these:
 ///   - A column, such as `last_seen_at`. Write `r#delete` for a column named `delete`.
 ///   - A `#[children]` field, such as `lines`, for all changes to those children.
 ///   - A path to a child's column or children, such as `lines.note`. The order column stands for reordering.

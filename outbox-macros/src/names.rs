@@ -1,6 +1,7 @@
 //! Validation of event type and aggregate type names.
 
-use syn::LitStr;
+use heck::ToUpperCamelCase as _;
+use syn::{Ident, LitStr, ext::IdentExt as _};
 
 use crate::diagnostics::Diagnostics;
 
@@ -65,6 +66,16 @@ fn check_name(text: &str, max_length: usize) -> Result<(), String> {
         }
         None => Ok(()),
     }
+}
+
+/// Returns the variant of `Column` that SeaORM derives from the name of a field.
+pub(crate) fn column_variant(field: &Ident, errors: &Diagnostics) -> Option<Ident> {
+    let Ok(mut column) = syn::parse_str::<Ident>(&field.unraw().to_string().to_upper_camel_case()) else {
+        errors.push_spanned(field, format!("`{field}` is not a valid column name"));
+        return None;
+    };
+    column.set_span(field.span());
+    Some(column)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload
 #[cfg(feature = "_database")]
 pub use crate::{
     Consumer, Delivery, HandlerError, Missed, Projection, Recurring, Service, Tx,
-    aggregate::{Aggregate, AggregateExt, Append, Child, Generated, ModifyError, TxPolicy, save_all},
+    aggregate::{Aggregate, AggregateExt, Append, Changed, Child, Generated, ModifyError, Tracked, TxPolicy, save_all},
     consumer::{
         ConsumerBuilder, ProjectionBuilder,
         effects::{EffectOutcome, Effects},

@@ -218,3 +218,6 @@ struct Glossary;
 
 #[doc = include_str!("../../book/src/live-updates.md")]
 struct LiveUpdates;
+
+#[doc = include_str!("../../book/src/audit-trail.md")]
+struct AuditTrail;

@@ -7,11 +7,12 @@
 //! ```
 //!
 //! `before.rs` is plain CRUD, `after.rs` adds an event to its write, `roots.rs` writes through a root, and
-//! `idempotent.rs` makes retries safe. This file serves them in turn on one database and sends requests to them. See
-//! `book/src/adding-to-an-existing-service.md`.
+//! `idempotent.rs` makes retries safe. `audited.rs` instead records who changed what, without declaring an event. This
+//! file serves them in turn and sends requests to them. See `book/src/adding-to-an-existing-service.md`.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 mod after;
+mod audited;
 mod before;
 mod idempotent;
 mod roots;
@@ -20,7 +21,9 @@ use std::time::{Duration, SystemTime};
 
 use axum::{Router, routing::post};
 use entity::{orders, tickets};
-use sea_orm::{ColumnTrait, ConnectionTrait, Database, DatabaseConnection, EntityTrait, PaginatorTrait, QueryFilter};
+use sea_orm::{
+    ColumnTrait, ConnectionTrait, Database, DatabaseConnection, EntityTrait, PaginatorTrait, QueryFilter, QueryOrder,
+};
 use tokio::{net::TcpListener, sync::oneshot};
 use tracing_subscriber::filter::LevelFilter;
 
@@ -63,6 +66,41 @@ async fn send_retries(db: &DatabaseConnection) -> anyhow::Result<()> {
     assert_eq!(first, retry, "a retry should return the original response");
     assert_eq!([first.0, reused_key.0, missing_key.0], [201, 422, 400]);
     assert!(reused_key.1.starts_with("idempotency key") && missing_key.1.starts_with("invalid idempotency key"));
+    Ok(())
+}
+
+/// Places, changes and cancels an order on a new database, and prints its audit trail.
+async fn show_audit_trail() -> anyhow::Result<()> {
+    use audited::trail::entry;
+
+    let db = Database::connect("sqlite::memory:").await?;
+    db.execute_unprepared(include_str!("../schema.sql")).await?;
+    let (listener, url) = listen().await?;
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = Box::pin(audited::serve(db.clone(), listener, async { stopped.await.unwrap_or_default() }));
+    let client = async {
+        assert_eq!(send(&url, "", "stew").await?.0, 200);
+        let (client, order) = (reqwest::Client::new(), format!("{url}/orders/1"));
+        client.put(format!("{order}/shipping")).body("express").send().await?.error_for_status()?;
+        client.delete(&order).send().await?.error_for_status()?;
+        assert_eq!(client.delete(&order).send().await?.status(), 404);
+        while entry::Entity::find().count(&db).await? < 3 {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        drop(stop);
+        anyhow::Ok(())
+    };
+    tokio::try_join!(server, client)?;
+
+    let entries = entry::Entity::find().filter(entry::Column::Actor.eq("ada")).order_by_asc(entry::Column::Id);
+    let entries = entries.all(&db).await?;
+    for entry in &entries {
+        println!("ada: {} {} {}", entry.action, entry.subject, entry.details);
+    }
+    let actions: Vec<_> = entries.iter().map(|entry| entry.action.as_str()).collect();
+    assert_eq!(actions, ["orders.created", "orders.updated", "orders.deleted"]);
+    let shipping = serde_json::json!({ "shipping": { "old": "free", "new": "express" } });
+    assert!(entries.iter().any(|entry| entry.details == shipping), "the old value should be the column's default");
     Ok(())
 }
 
@@ -116,5 +154,5 @@ async fn main() -> anyhow::Result<()> {
         assert!(order.cutlery && order.shipping == "free" && is_recent, "{order:?} should have the column defaults");
         assert_eq!(order.confirmed, order.dish != "bread", "only orders with an event should be confirmed");
     }
-    Ok(())
+    Box::pin(show_audit_trail()).await
 }

@@ -1,11 +1,11 @@
 //! Validation of `#[aggregate]` arguments.
 
-use heck::ToUpperCamelCase as _;
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens as _, format_ident, quote};
-use syn::{Generics, ItemStruct, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _};
+use syn::{Generics, ItemStruct, Path, PathArguments, Type, TypePath, Visibility};
 
 use super::{
+    changes::{self, Changes},
     entity::Target,
     fields::{self, Fields, Owner},
     parse::{Args, ReadEntry, SilentEntry},
@@ -40,6 +40,7 @@ pub(super) struct Aggregate {
     pub(super) event_derives: Vec<Path>,
     pub(super) version: Option<Version>,
     pub(super) generated: Vec<Ident>,
+    pub(super) changes: Option<Changes>,
     pub(super) silent: Vec<SilentEntry>,
     pub(super) tenant: Option<bool>,
     pub(super) krate: TokenStream,
@@ -81,7 +82,9 @@ pub(super) fn check(target: &mut Target, args: Args, errors: &Diagnostics) -> Op
     let krate = crate_path(args.krate);
     let (form, item) = declaration?;
     let mut silent = args.silent;
+    let mut changes = None;
     if let Form::Root(fields) = &form {
+        changes = args.changes.map(|entries| changes::check(&entries, fields, errors));
         silent::check(&mut silent, fields, errors);
     }
     let root = item.ident.clone();
@@ -117,6 +120,7 @@ pub(super) fn check(target: &mut Target, args: Args, errors: &Diagnostics) -> Op
         event_derives: args.event_derives,
         version,
         generated: args.generated,
+        changes,
         silent,
         krate,
     })
@@ -151,6 +155,10 @@ fn check_rootless(item: &mut ItemStruct, args: &Args, errors: &Diagnostics) {
         let message = "`version` and `generated` require a row; remove them, or replace `key` with a field such as \
                        `row: order::Model`";
         errors.push_spanned(column, message);
+    }
+    if let Some(entry) = args.changes.iter().flatten().next() {
+        let message = "`changes` requires a row; replace `key` with a field such as `row: order::Model`";
+        errors.push_spanned(&entry.field, message);
     }
     if let Some(entry) = args.silent.first() {
         errors.push_spanned(&entry.first, "an aggregate with `key` has no row to change; remove `silent`");
@@ -208,13 +216,7 @@ fn check_names(args: &Args, errors: &Diagnostics) {
 }
 
 fn check_version(field: &Ident, errors: &Diagnostics) -> Option<Version> {
-    // Derive the `Column` variant name the same way as SeaORM.
-    let Ok(mut column) = syn::parse_str::<Ident>(&field.unraw().to_string().to_upper_camel_case()) else {
-        errors.push_spanned(field, format!("`{field}` is not a valid column name"));
-        return None;
-    };
-    column.set_span(field.span());
-    Some(Version { field: field.clone(), column })
+    Some(Version { field: field.clone(), column: names::column_variant(field, errors)? })
 }
 
 /// Builds the event enum from `events(…)` and `reads(…)`, rejecting duplicates.

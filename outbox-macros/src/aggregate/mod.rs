@@ -1,5 +1,6 @@
 //! The `#[aggregate]` attribute and the `Child` derive.
 
+mod changes;
 mod check;
 mod entity;
 mod expand;

@@ -1,6 +1,6 @@
 //! Parsing of the arguments of `#[aggregate]`, `#[children]` and `#[child]`.
 
-use proc_macro2::{Ident, TokenStream};
+use proc_macro2::{Ident, Span, TokenStream};
 use syn::{
     Attribute, LitBool, LitStr, Meta, Path, Type,
     ext::IdentExt as _,
@@ -13,7 +13,7 @@ use crate::{
     keys::{self, Key, SingleValue},
 };
 
-const KEYS: [&str; 13] = [
+const KEYS: [&str; 14] = [
     "key",
     "root",
     "name",
@@ -24,6 +24,7 @@ const KEYS: [&str; 13] = [
     "formerly",
     "sequence",
     "generated",
+    "changes",
     "silent",
     "tenant",
     "crate",
@@ -41,6 +42,7 @@ const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
 const GENERATED_EXAMPLE: &str = "generated(created_at)";
 const DERIVES_EXAMPLE: &str = "event_derives(Clone, PartialEq)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
+pub(super) const CHANGES_EXAMPLE: &str = "changes(name, mask(api_key))";
 pub(super) const SILENT_EXAMPLE: &str = "silent(last_seen_at)";
 
 /// The parsed arguments, before validation.
@@ -56,6 +58,7 @@ pub(super) struct Args {
     pub(super) formerly: Vec<LitStr>,
     pub(super) sequence: Option<LitStr>,
     pub(super) generated: Vec<Ident>,
+    pub(super) changes: Option<Vec<ChangesEntry>>,
     pub(super) silent: Vec<SilentEntry>,
     pub(super) tenant: Option<bool>,
     pub(super) krate: Option<Path>,
@@ -76,6 +79,15 @@ pub(super) struct ChildrenArgs {
 pub(super) enum ReadEntry {
     Event(Path),
     Split(Split),
+}
+
+/// An entry of `changes(…)`, or of `mask(…)` inside it.
+#[derive(Debug)]
+pub(super) struct ChangesEntry {
+    pub(super) field: Ident,
+    /// Whether more segments follow, as in `lines.note`.
+    pub(super) is_path: bool,
+    pub(super) is_masked: bool,
 }
 
 /// An entry of `silent(…)`: a column, a `#[children]` field, a path into such a field, or `delete`.
@@ -107,6 +119,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     let mut version = SingleValue::default();
     let mut sequence = SingleValue::default();
     let mut generated = SingleValue::default();
+    let mut changes = SingleValue::default();
     let mut silent = SingleValue::default();
     let mut tenant = SingleValue::default();
     let mut krate = SingleValue::default();
@@ -126,6 +139,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                     event_derives.set(key, key.list(input, DERIVES_EXAMPLE, |list| derive_list(list, errors))?, errors);
                 }
                 "generated" => generated.set(key, generated_list(key, input, errors)?, errors),
+                "changes" => changes.set(key, changes_list(key, input, errors)?, errors),
                 "silent" => silent.set(key, silent_list(key, input, errors)?, errors),
                 "tenant" => tenant.set(key, tenant_value(input)?, errors),
                 _ => krate.set(key, key.path(input, CRATE_EXAMPLE)?, errors),
@@ -145,6 +159,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         formerly,
         sequence: sequence.into_inner(),
         generated: generated.into_inner().unwrap_or_default(),
+        changes: changes.into_inner(),
         silent: silent.into_inner().unwrap_or_default(),
         tenant: tenant.into_inner(),
         krate: krate.into_inner(),
@@ -218,6 +233,44 @@ fn generated_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> sy
         })
     })?;
     Ok(columns)
+}
+
+fn changes_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<ChangesEntry>> {
+    let mut entries = Vec::new();
+    key.list(input, CHANGES_EXAMPLE, |list| changes_entries(list, key.span, false, &mut entries, errors))?;
+    Ok(entries)
+}
+
+/// Parses the contents of `changes(…)` or of `mask(…)`, whose name is at `span`.
+fn changes_entries(
+    list: ParseStream<'_>,
+    span: Span,
+    is_masked: bool,
+    entries: &mut Vec<ChangesEntry>,
+    errors: &Diagnostics,
+) -> syn::Result<()> {
+    if list.is_empty() {
+        errors.push_at(span, format!("list at least one column, as in `{CHANGES_EXAMPLE}`"));
+    }
+    keys::each_item(list, errors, |item| {
+        let field = keys::field_name(item, CHANGES_EXAMPLE)?;
+        let fail = |message: String| Err(syn::Error::new(field.span(), message));
+        if item.peek(syn::token::Paren) {
+            if field != "mask" || is_masked {
+                return fail(format!("unexpected `{field}(…)`: expected a column, as in `{CHANGES_EXAMPLE}`"));
+            }
+            return keys::parenthesized(item, |masked| changes_entries(masked, field.span(), true, entries, errors));
+        }
+        let is_path = item.peek(syn::Token![.]);
+        while item.parse::<Option<syn::Token![.]>>()?.is_some() {
+            keys::field_name(item, CHANGES_EXAMPLE)?;
+        }
+        if !is_path && entries.iter().any(|other| other.field.unraw() == field.unraw()) {
+            return fail(format!("`{field}` is already listed in `changes`"));
+        }
+        entries.push(ChangesEntry { field, is_path, is_masked });
+        Ok(())
+    })
 }
 
 fn silent_list(key: &Key, input: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<SilentEntry>> {

@@ -15,7 +15,7 @@ use outbox_runtime::{
         unstable::{events::EventFilter, shell_word, spelling},
     },
     aggregate::{Erasure, with_tenant},
-    event::EventDescriptor,
+    event::{AggregateDescriptor, EventDescriptor},
 };
 use sea_orm::DatabaseConnection;
 use serde::{Deserialize, Serialize};
@@ -150,7 +150,7 @@ pub(super) async fn run(db: &DatabaseConnection, args: &EraseArgs) -> Result<Out
         return Err(CliError::Usage(message.into()));
     }
     // Lock files cannot tell which erased values the event types decode.
-    if EventDescriptor::all().next().is_none() {
+    if EventDescriptor::all().next().is_none() && AggregateDescriptor::all().next().is_none() {
         return Err(CliError::Usage(
             "cannot erase: this program links no event types; embed `outbox_cli::Cli` in the service that defines \
              them, and run `erase` there (see \"Embedding the command line\" in the guide)"
@@ -297,6 +297,9 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         lines.push("No consumer was notified, because this outbox did not own the sequence.".to_owned());
     }
     lines.extend(report.unpublished.iter().map(|marker| format!("Not yet published: `outbox.erased` {marker}")));
+    if report.has_later_values {
+        lines.push("A later `outbox.changed` has values of this aggregate; erase the ID again".to_owned());
+    }
     if let Some(newest) = report.newest_response {
         let due = format_time(newest + admin::IDEMPOTENCY_KEY_RETENTION);
         lines.push(format!("Responses of `transact_once` may contain the data, by default until {due}"));

@@ -62,6 +62,9 @@ pub struct ErasureReport {
     /// The time of the newest response of [`transact_once`](crate::transact_once) that may contain the erased data.
     /// Each is cleared once it is [old enough](crate::retention::CleanupConfig::erased_response_retention).
     pub newest_response: Option<DateTime<Utc>>,
+    /// Whether the log has a later [`Changed`](crate::aggregate::Changed) with values, for example because the row was
+    /// cleared after the erasure. Erase the aggregate again.
+    pub has_later_values: bool,
 }
 
 impl ErasureReport {
@@ -71,9 +74,10 @@ impl ErasureReport {
     /// [needs a handler](ConsumerErasure::needs_handler), or if none was examined. An erasure without markers notifies
     /// no consumer and is finished only if the ID was [known](Erasure::is_known).
     ///
-    /// No erasure is finished while it has a [response](Self::newest_response) left to clear.
+    /// No erasure is finished while it has a [response](Self::newest_response) or
+    /// [later values](Self::has_later_values) left to clear.
     pub fn is_finished(&self) -> bool {
-        if self.newest_response.is_some() {
+        if self.newest_response.is_some() || self.has_later_values {
             return false;
         }
         if self.entry.erasure.markers.is_empty() {
@@ -229,7 +233,9 @@ pub async fn history(
         }
         earlier_markers += entry.erasure.markers.len();
         let newest_response = idempotency::newest_uncleared(db, entry.erased_at).await?;
-        reports.push(ErasureReport { entry, unpublished, consumers, unexamined: unexamined.clone(), newest_response });
+        let has_later_values = erasure::has_later_values(db, &entry).await?;
+        let unexamined = unexamined.clone();
+        reports.push(ErasureReport { entry, unpublished, consumers, unexamined, newest_response, has_later_values });
     }
     Ok(reports)
 }

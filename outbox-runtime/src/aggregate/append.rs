@@ -168,6 +168,9 @@ pub trait Append: Sized {
     /// sequence, it scans that sequence and appends an event for the aggregate's `name` and for each `formerly`.
     /// On PostgreSQL, it also takes an advisory lock, so erase at most a few thousand aggregates per transaction.
     ///
+    /// This also clears the values of each [`Changed`](super::Changed), including those that the same transaction stores
+    /// later. An aggregate with `changes(…)` therefore needs a [`Tx`](crate::Tx), and refuses a `DatabaseTransaction`.
+    ///
     /// Erase at `READ COMMITTED`. A higher level fails with [`SaveError::Refused`] on PostgreSQL. On MySQL, it
     /// takes gap locks, so relays wait for the transaction before they hold or skip an event.
     ///

@@ -8,6 +8,7 @@ use sea_orm::{ConnectionTrait as _, DbBackend};
 
 use super::{
     ConnectionKind,
+    changes::diff::Transition,
     children::{
         ignored,
         plan::Plan,
@@ -55,6 +56,10 @@ pub(super) struct Change {
     placeholders: Placeholders,
     loaded: Option<Arc<Node>>,
     comparison: Comparison,
+    /// The transaction's last statement has locked and read `loaded`, so neither a hook nor SQL can have changed it.
+    is_loaded_exact: bool,
+    /// Filled by the write, if the aggregate has `changes(…)`.
+    pub(super) transition: Transition,
     /// The root is unchanged and has no events or timers, so a save only checks the row.
     is_empty: bool,
     has_pending: bool,
@@ -74,7 +79,7 @@ impl Change {
         let aggregate = table.aggregate;
         let failed = |error| save_error(aggregate, error);
         let (columns, relations) = table.parts().map_err(failed)?;
-        let writer = RowWriter { columns, entity: table.entity };
+        let writer = RowWriter::new(columns, table.entity);
         let node = root.to_node();
         check_key_and_version(&node.row, state)?;
         let loaded = state.loaded().cloned();
@@ -114,6 +119,10 @@ impl Change {
         let is_mock = db.is_some_and(|db| db.as_tx().map_or_else(|| db.is_mock_connection(), Tx::is_mock));
         let is_empty = old.is_some() && !has_pending && !writer.has_changes(&row) && plans.iter().all(Plan::is_empty);
         let comparison = old.and(db).map_or(Comparison::None, |db| Comparison::of(state, db));
+        let is_loaded_exact = is_mock
+            || db
+                .and_then(ConnectionKind::as_tx)
+                .is_some_and(|tx| state.is_last_statement_of(tx) && state.is_visible(None));
         Ok(Self {
             table,
             writer,
@@ -123,6 +132,8 @@ impl Change {
             placeholders,
             loaded,
             comparison,
+            is_loaded_exact,
+            transition: Transition::default(),
             is_empty,
             has_pending,
             is_mock,
@@ -180,10 +191,24 @@ impl Change {
                 None => Ok(self.with_loaded_children(self.lock(tx).await.map_err(failure)?)),
             };
         }
+        self.transition.before = self.read_old_values(current.as_ref(), tx).await.map_err(failure)?;
         let outcome = self.write_row(tx).await.map_err(failure)?;
         earlier.has_side_effects |= outcome.has_side_effects && !self.is_mock;
         let partial = |error| SaveFailure::from_write(aggregate, error, true);
         self.write_children(outcome, current, tx).await.map_err(partial)
+    }
+
+    /// Returns the stored row for a change event. A version does not reveal plain SQL or a cascade, so it proves nothing.
+    async fn read_old_values(
+        &self,
+        current: Option<&Node>,
+        tx: ConnectionRef<'_>,
+    ) -> Result<Option<UntypedRow>, WriteError> {
+        let Some(loaded) = self.loaded.as_deref().filter(|_| self.table.is_tracked()) else { return Ok(None) };
+        match current.or(self.is_loaded_exact.then_some(loaded)) {
+            Some(known) => Ok(Some(known.row.clone())),
+            None => Box::pin(self.lock(tx)).await.map(Some),
+        }
     }
 
     async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<WriteOutcome, WriteError> {
@@ -216,7 +241,9 @@ impl Change {
         let may_cascade = self.plans.iter().any(|plan| plan.is_reference_changed(&self.given, &outcome.stored));
         let is_outdated = !self.is_mock && (writes_children || outcome.has_side_effects || may_cascade);
         let is_new = self.loaded.is_none();
-        let row = if is_outdated { self.writer.read_back(outcome, is_new, tx).await? } else { outcome.row };
+        let WriteOutcome { stored, row, .. } =
+            if is_outdated { self.writer.read_back(outcome, is_new, tx).await? } else { outcome };
+        self.transition.after = self.table.is_tracked().then_some(stored);
         // MySQL cannot report whether the root's table has a trigger.
         if writes_children || is_outdated || (!self.is_mock && tx.get_database_backend() == DbBackend::MySql) {
             // Every snapshot includes the children that its own transaction has inserted.
@@ -262,7 +289,7 @@ impl Change {
     }
 
     /// Deletes the loaded children and then the row.
-    pub(super) async fn delete(mut self, tx: ConnectionRef<'_>) -> Result<(), SaveFailure> {
+    pub(super) async fn delete(mut self, tx: ConnectionRef<'_>) -> Result<Transition, SaveFailure> {
         let aggregate = self.table.aggregate;
         let failure = |error| SaveFailure::from_write(aggregate, error, false);
         if self.loaded.is_none() {
@@ -275,10 +302,11 @@ impl Change {
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
         // Only an event or a timer can outlive the row with an outdated value.
         let needs_comparison = self.comparison == Comparison::Unprotected || self.has_pending;
-        let is_locked = needs_comparison && self.compare(tx).await.map_err(failure)?.is_some();
+        let current = if needs_comparison { self.compare(tx).await.map_err(failure)? } else { None };
+        let before = self.read_old_values(current.as_ref(), tx).await.map_err(failure)?;
         let mut version_check = self.version_check();
         if has_children {
-            if !is_locked {
+            if current.is_none() {
                 self.lock(tx).await.map_err(failure)?;
             }
             // The lock has checked the version, which a trigger may now increment.
@@ -287,7 +315,8 @@ impl Change {
             release_children(self.writer, loaded, &self.plans, tx).await.map_err(partial)?;
             write(&mut self.plans, self.given, tx).await.map_err(partial)?;
         }
-        delete_row(self.row, version_check, tx).await.map_err(partial)
+        delete_row(self.row, version_check, tx).await.map_err(partial)?;
+        Ok(Transition { before, after: None })
     }
 
     fn version_check(&self) -> VersionCheck {

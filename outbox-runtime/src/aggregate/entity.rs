@@ -36,6 +36,8 @@ where
 pub(super) trait AnyEntity: Debug + Send + Sync {
     fn table(&self) -> TableId;
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement;
+    #[cfg(feature = "testing")]
+    fn select_all(&self) -> SelectStatement;
     /// Returns the condition that `column` has `value`.
     fn equals(&self, column: usize, value: Value) -> Option<Expr>;
     /// Returns the expressions of a `RETURNING` clause whose rows [`decode`](Self::decode) can read.
@@ -72,6 +74,11 @@ where
 
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement {
         R::Entity::find_by_id(RowKey::<R>::from_value_tuple(key)).into_query()
+    }
+
+    #[cfg(feature = "testing")]
+    fn select_all(&self) -> SelectStatement {
+        R::Entity::find().into_query()
     }
 
     fn equals(&self, column: usize, value: Value) -> Option<Expr> {

@@ -18,7 +18,8 @@ use crate::{
     clock,
     db::{ConnectionRef, Dialect},
     event::{
-        Erased, Payload as _, TENANT_HEADER, Tenancy, declared_rules, erase_headers, is_shared_sequence, names_of,
+        Erased, Payload as _, TENANT_HEADER, Tenancy, changes::is_tracked, declared_rules, erase_headers,
+        is_shared_sequence, names_of, with_tenant_prefix,
     },
     store::outbox::{
         append::NewEvent,
@@ -55,6 +56,9 @@ pub(crate) fn erase_aggregate(
             if !(is_partial && propagation::is_tenant_missing(aggregate)) {
                 check_tenant(aggregate)?;
             }
+            if is_tracked(aggregate) {
+                remember_erasure(tx, &marker)?;
+            }
             Ok(marker)
         });
         let ids = EventIds::appended(marker.as_ref().map(std::slice::from_ref).unwrap_or_default());
@@ -66,6 +70,19 @@ pub(crate) fn erase_aggregate(
         let (erasure, _) = save_transaction::run(aggregate, tx, ids, work).await?;
         Ok(erasure)
     })
+}
+
+/// Keeps the values out of the aggregate's later change events in this transaction.
+fn remember_erasure(tx: ConnectionKind<'_>, marker: &NewEvent) -> Result<(), SaveError> {
+    let aggregate = marker.aggregate_type;
+    let Some(tx) = tx.as_tx() else {
+        return Err(SaveError::Refused(format!(
+            "cannot erase aggregate `{aggregate}` on a plain `DatabaseTransaction`, because a later write in it would \
+             store the old values of its `changes` again; use `transact`"
+        )));
+    };
+    tx.writes().erasures().push((aggregate, with_tenant_prefix(&marker.aggregate_id, &marker.headers).into_owned()));
+    Ok(())
 }
 
 /// Returns the [`Erased`] event without its payload.

@@ -24,9 +24,9 @@ const MAX_LIMIT: u32 = 1_000;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct History<E> {
-    /// The events, newest first, including unpublished ones. Skipped events and erasure markers are omitted, so a page
-    /// can be empty without being the last. With `tenant = false`, the events that were saved under tenants before that
-    /// declaration come last, and their sequence numbers can repeat.
+    /// The events, newest first, including unpublished ones. Skipped events, erasure markers and change events are
+    /// omitted, so a page can be empty without being the last. With `tenant = false`, the events that were saved under
+    /// tenants before that declaration come last, and their sequence numbers can repeat.
     pub entries: Vec<HistoryEntry<E>>,
     /// The `before` argument for the next page, or `None` if the log has no older events. It is not always a sequence
     /// number.

@@ -1,5 +1,5 @@
 //! Finds the changes that were committed without an event. This does nothing unless a `TestService` exists. Its journal
-//! also holds the records of `children/deleted.rs`.
+//! also holds the records of `children/deleted.rs` and `changes/unexplained.rs`.
 //!
 //! A method that changes a column and forgets `emit` leaves every reader behind. The event may come from an earlier or
 //! a later call in the same transaction, and that transaction may roll back. Writes therefore only add entries to a
@@ -18,24 +18,41 @@ use std::{
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, sea_query::ValueTuple};
 use tokio::runtime::{Handle, Id};
+use uuid::Uuid;
 
 use super::{
     ConnectionKind,
     change::{Change, Operation},
+    changes::{diff::Transition, list::TrackedColumn},
     children::{
+        changed_fields,
         deleted::{DeletedChildren, SavedChildren},
         relation::Table,
     },
+    entity::ActiveRow,
     error::{SaveError, WriteError},
     state::State,
     untyped::Node,
 };
-use crate::db::{ChildKeys, Scope, Tx};
+use crate::{
+    db::{ChildKeys, Scope, Tx},
+    store::outbox::append::NewEvent,
+};
 
 #[derive(Default)]
 struct Entries {
     writes: Mutex<Vec<Entry>>,
     children: Mutex<DeletedChildren>,
+    changes: Mutex<Vec<RecordedChange>>,
+}
+
+/// The write of a change event, which may have rolled back.
+#[derive(Clone)]
+pub(super) struct RecordedChange {
+    pub(super) event_id: Uuid,
+    pub(super) table: &'static Table,
+    pub(super) id: String,
+    pub(super) transition: Transition,
 }
 
 static JOURNALS: OnceLock<Mutex<HashMap<Id, Weak<Entries>>>> = OnceLock::new();
@@ -149,11 +166,17 @@ impl Journal {
             };
             if is_missing {
                 let is_delete = change.stored.is_none();
-                missing.push(MissingEvent { aggregate, id: id.clone(), names: change.names.clone(), is_delete });
+                let (names, is_tracked) = (change.names.clone(), change.table.is_tracked());
+                missing.push(MissingEvent { aggregate, id: id.clone(), names, is_delete, is_tracked });
             }
         }
         missing.reverse();
         missing
+    }
+
+    /// Returns the writes of all change events, oldest first.
+    pub(super) fn changes(&self) -> Vec<RecordedChange> {
+        lock(&self.0.changes).clone()
     }
 
     /// Returns the error for a child that two transactions have moved to another parent since the last call.
@@ -183,6 +206,47 @@ pub(super) fn cover(db: ConnectionKind<'_>, aggregate: &'static str, id: &str) {
     if let Some(journal) = Journal::current() {
         journal.push(db, aggregate, id, None);
     }
+}
+
+pub(super) fn record_change(table: &'static Table, event: &NewEvent, transition: &Transition) {
+    if let Some(journal) = Journal::current() {
+        let (event_id, id) = (event.event_id, event.aggregate_id.clone());
+        lock(&journal.0.changes).push(RecordedChange { event_id, table, id, transition: transition.clone() });
+    }
+}
+
+/// Records the successful write of the `given` active model.
+pub(super) fn record_active_model(
+    db: ConnectionKind<'_>,
+    table: &'static Table,
+    id: &str,
+    given: &ActiveRow,
+    transition: &Transition,
+) {
+    let (Some(journal), Some(after), Ok((columns, _))) = (Journal::current(), &transition.after, table.parts()) else {
+        return;
+    };
+    let Some(before) = &transition.before else { return journal.push(db, table.aggregate, id, None) };
+    // As in a save, the version and the values of hooks and triggers are exempt.
+    let mut assigned = before.clone();
+    for column in columns.indices().filter(|&column| given.value(column).is_set() && table.version != Some(column)) {
+        // Cannot fail, because the value comes from the same field.
+        let _ = assigned.set(column, after.get(column));
+    }
+    let names = unlisted(table, changed_fields::find(columns, &[(before, &assigned)], &[], table.silent));
+    if !names.is_empty() {
+        let stored = Some(Node { row: after.clone(), children: Vec::new() });
+        journal.push(db, table.aggregate, id, Some(Uncovered { table, key: after.key(), names, stored }));
+    }
+}
+
+/// Removes the fields that a change event covers.
+fn unlisted(table: &Table, mut names: Vec<String>) -> Vec<String> {
+    let Ok((columns, _)) = table.parts() else { return names };
+    let field_of = |column: &TrackedColumn| columns.field_name(column.index);
+    let listed: Vec<_> = table.changes.iter().filter_map(field_of).collect();
+    names.retain(|name| listed.iter().all(|field| field != name.trim_start_matches("r#")));
+    names
 }
 
 /// Records the children that a successful save has deleted and inserted. A projection can rebuild any row that it loses.
@@ -225,8 +289,8 @@ impl Observed {
             return Some(Self { journal, change: None, aggregate });
         }
         let names = match operation {
-            Operation::Save => change.changed_fields(),
-            Operation::Delete if table.has_silent_deletes => Vec::new(),
+            Operation::Save => unlisted(table, change.changed_fields()),
+            Operation::Delete if table.has_silent_deletes || table.is_tracked() => Vec::new(),
             Operation::Delete => vec!["delete".to_owned()],
         };
         if names.is_empty() {
@@ -249,16 +313,20 @@ pub(crate) struct MissingEvent {
     id: String,
     names: Vec<String>,
     is_delete: bool,
+    is_tracked: bool,
 }
 
 impl fmt::Display for MissingEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { aggregate, id, names, is_delete } = self;
+        let Self { aggregate, id, names, is_delete, is_tracked } = self;
         if *is_delete {
             write!(f, "`{aggregate}` {id} was deleted without an event; call `emit` before `delete`")?;
         } else {
             let fields = names.join("`, `");
             write!(f, "`{aggregate}` {id} changed `{fields}` without an event; call `emit` where it is changed")?;
+        }
+        if *is_tracked {
+            f.write_str(", list each column in `changes`")?;
         }
         write!(f, ", or add `silent({})` to its `#[aggregate]` if no reader depends on this", names.join(", "))
     }

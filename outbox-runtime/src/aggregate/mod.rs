@@ -3,9 +3,11 @@
 //! [`#[aggregate]`](macro@crate::aggregate) turns a struct into a root. Change it with its `modify` method, or
 //! load, change and save it inside [`transact()`]. Use [`transact_once`] if a client may repeat the request.
 //! [`Append`] stores events without a root. [`ModifyEach`] changes every root that a query selects.
+//! [`Changed`] records the old and new values of a root with `changes(…)`, and [`Tracked`] writes its `ActiveModel`.
 
 mod append;
 mod change;
+pub(crate) mod changes;
 mod children;
 mod columns;
 mod comparison;
@@ -41,7 +43,13 @@ pub use append::Append;
 pub(crate) use append::{Appended, build_appended};
 #[cfg(feature = "testing")]
 pub(crate) use change::preview;
+pub use changes::{
+    event::{ChangeKind, Changed, ColumnChange, ColumnError},
+    tracked::Tracked,
+};
 pub use children::fields::Child;
+#[cfg(feature = "schema-lock")]
+pub(crate) use children::relation::describe_tracked_columns;
 #[cfg(feature = "testing")]
 pub(crate) use children::relation::linked_tables;
 pub use each::{

@@ -21,11 +21,12 @@ use sea_orm::{
 
 use super::{
     ConnectionKind, OutboxConnection,
+    change::Operation,
     children::relation::Table,
     error::{LoadError, ModifyError, SaveError},
     load::{KeyOf, Lookup},
     root::{Aggregate, AnyRoot, adopt},
-    save::{SaveFuture, Saved, save_root},
+    save::{SaveFuture, Saved, delete_root, save_root},
     state::Loaded,
     transact::{Attempts, FromTxError, TxPolicy},
 };
@@ -84,17 +85,27 @@ where
     F: FnOnce(&mut A) -> O + Clone + Send + 'a,
     O: MethodResult + 'a,
 {
-    modify_typed(db.connection_kind(), id.into_value_tuple(), Box::new(move |root| method.clone()(root).into_result()))
+    let method: Method<'a, A, O::Value, O::Error> = Box::new(move |root| method.clone()(root).into_result());
+    modify_typed(db.connection_kind(), id.into_value_tuple(), Operation::Save, method)
+}
+
+/// Like [`modify`] without a method, but deletes the root.
+pub(super) fn delete_by_key<A: Aggregate>(
+    db: ConnectionKind<'_>,
+    id: ValueTuple,
+) -> ModifyFuture<'_, Saved<A>, Infallible> {
+    modify_typed(db, id, Operation::Delete, Box::new(|_| Ok(())))
 }
 
 fn modify_typed<'a, A: Aggregate, T: Send + 'a, E: Send + 'a>(
     db: ConnectionKind<'a>,
     id: ValueTuple,
+    operation: Operation,
     method: Method<'a, A, T, E>,
 ) -> ModifyFuture<'a, Saved<A, T>, E> {
     let mut call = Call { method, latest: None };
     Box::pin(async move {
-        let saved = modify_with_retries(db, A::__table(), id, &mut call).await;
+        let saved = modify_with_retries(db, A::__table(), id, operation, &mut call).await;
         match (saved, call.latest) {
             (Ok(saved), Some((root, Ok(returned)))) => Ok(saved.with(root, returned)),
             (Err(ModifyError::Load(error)), _) => Err(ModifyError::Load(error)),
@@ -146,17 +157,20 @@ fn modify_with_retries<'a>(
     db: ConnectionKind<'a>,
     table: &'static Table,
     id: ValueTuple,
+    operation: Operation,
     call: &'a mut dyn AnyCall,
 ) -> ModifyFuture<'a, Saved<()>, ()> {
-    let ConnectionKind::Pool(pool) = db else { return Box::pin(modify_once(db, Lookup::key(table, id), call)) };
+    let ConnectionKind::Pool(pool) = db else {
+        return Box::pin(modify_once(db, Lookup::key(table, id), operation, call));
+    };
     Box::pin(async move {
         let mut attempts = Attempts::new(pool, TxPolicy::default());
         loop {
             let tx = attempts.start().await.map_err(SaveError::Tx)?;
             // The caller has passed a pool, so an earlier call may have removed a child that this one adds.
             tx.writes().child_keys().is_incomplete = true;
-            let result =
-                tx.enclosing().scope(modify_once(ConnectionKind::Tx(&tx), Lookup::key(table, id.clone()), call)).await;
+            let lookup = Lookup::key(table, id.clone());
+            let result = tx.enclosing().scope(modify_once(ConnectionKind::Tx(&tx), lookup, operation, call)).await;
             if attempts.finish(tx, result.is_ok()).await.map_err(SaveError::Tx)?.is_break() {
                 return result;
             }
@@ -165,16 +179,20 @@ fn modify_with_retries<'a>(
     })
 }
 
-/// Locks and loads the root, calls the method, and saves the root.
+/// Locks and loads the root, calls the method, and saves or deletes the root.
 async fn modify_once(
     tx: ConnectionKind<'_>,
     lookup: Lookup,
+    operation: Operation,
     call: &mut dyn AnyCall,
 ) -> Result<Saved<()>, ModifyError<()>> {
     let aggregate = lookup.table.aggregate;
     let loaded = lookup.lock(tx).await?.pop().ok_or(LoadError::NotFound { aggregate })?;
     let root = call.run(loaded)?.ok_or(ModifyError::Rejected(()))?;
-    let result = save_root(root, tx).await;
+    let result = match operation {
+        Operation::Save => save_root(root, tx).await,
+        Operation::Delete => delete_root(root, tx).await,
+    };
     if matches!(result, Err(SaveError::Conflict { .. })) {
         // As after a rejection, the caller can continue its transaction after a failed `expect_version`.
         root.state_mut().clear();

@@ -11,6 +11,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{
+    changes::event::Changed,
     error::SaveError,
     placeholder::{Placeholders, is_derived_time},
     stored::Written,
@@ -101,6 +102,11 @@ impl PendingEvent {
                 (due_at, to_payload(&event))
             })),
         )
+    }
+
+    /// Returns a change event without its payload.
+    pub(super) fn changed() -> Self {
+        Self::with_body(const { PayloadInfo::of::<Changed>() }, Body::Ready(Ok(Value::Null)))
     }
 
     fn with_body(info: PayloadInfo, body: Body) -> Self {

@@ -24,6 +24,7 @@ pub(super) type VersionCheck = Option<Expr>;
 pub(super) struct RowWriter<'a> {
     pub(super) columns: &'a Columns,
     pub(super) entity: &'static dyn AnyEntity,
+    allows_rounding: bool,
 }
 
 /// The result of an insert or update.
@@ -36,7 +37,20 @@ pub(super) struct WriteOutcome {
     pub(super) has_side_effects: bool,
 }
 
-impl RowWriter<'_> {
+impl<'a> RowWriter<'a> {
+    pub(super) fn new(columns: &'a Columns, entity: &'static dyn AnyEntity) -> Self {
+        Self { columns, entity, allows_rounding: false }
+    }
+
+    /// Lets the database round decimals, for a write that has no event with the given values.
+    pub(super) fn allow_rounding(self) -> Self {
+        Self { allows_rounding: true, ..self }
+    }
+
+    fn exact_decimals(self, row: &ActiveRow) -> Decimals {
+        if self.allows_rounding { Decimals(Vec::new()) } else { Decimals::of(self.columns, row) }
+    }
+
     /// Names a column whose `stored` value differs from the `loaded` one, unless it is `exempt`.
     pub(super) fn find_changed(
         self,
@@ -52,7 +66,7 @@ impl RowWriter<'_> {
     }
 
     /// Equal fields can have different SQL values. For example, each copy of a `HashSet` has another order.
-    fn has_equal_field(self, left: &UntypedRow, right: &UntypedRow, column: usize) -> bool {
+    pub(super) fn has_equal_field(self, left: &UntypedRow, right: &UntypedRow, column: usize) -> bool {
         let isolate = |row| {
             let mut row = self.entity.to_active(row).ok()?;
             self.columns.indices().filter(|&other| other != column).for_each(|other| row.omit(other));
@@ -124,7 +138,7 @@ impl RowWriter<'_> {
         let hooks = HookConnection::new(tx);
         let row = row.run_hook(Hook::BeforeSave { is_insert: true }, &hooks).await?;
         hooks.check_usable().await?;
-        let decimals = Decimals::of(self.columns, &row);
+        let decimals = self.exact_decimals(&row);
         let (stored, has_triggers) = if tx.support_returning() && has_triggers.is_some() {
             let mut insert = row.into_insert();
             insert.returning(self.returning(has_triggers, tx));
@@ -171,7 +185,7 @@ impl RowWriter<'_> {
         if row.key() != key {
             return Err(WriteError::KeyChanged);
         }
-        let decimals = Decimals::of(self.columns, &row);
+        let decimals = self.exact_decimals(&row);
         let no_match = no_match_error(version_check.is_some(), hooks.was_used());
         let returned = if tx.support_returning() && self.has_changes(&row) {
             let mut update = row.into_update()?;
@@ -221,13 +235,13 @@ impl RowWriter<'_> {
         self.select(key, version_check, true, tx).await?.ok_or(no_match)
     }
 
-    /// Returns the row of `outcome` with the changes that were made since its statement.
+    /// Returns `outcome` with the changes that were made since its statement.
     pub(super) async fn read_back(
         self,
-        WriteOutcome { stored, mut row, .. }: WriteOutcome,
+        WriteOutcome { stored, mut row, has_side_effects }: WriteOutcome,
         is_new: bool,
         tx: ConnectionRef<'_>,
-    ) -> Result<UntypedRow, WriteError> {
+    ) -> Result<WriteOutcome, WriteError> {
         // MySQL's snapshot can be older than an unchanged row. Elsewhere, a lock would only need another privilege.
         let needs_lock = !is_new && tx.get_database_backend() == DbBackend::MySql;
         let current = self.select(Some(stored.key()), None, needs_lock, tx).await?;
@@ -235,7 +249,7 @@ impl RowWriter<'_> {
         for column in self.columns.indices().filter(|&column| current.get(column) != stored.get(column)) {
             row.set(column, current.get(column))?;
         }
-        Ok(row)
+        Ok(WriteOutcome { stored: current, row, has_side_effects })
     }
 
     async fn select(

@@ -13,6 +13,7 @@ use super::missing_events::Observed;
 use super::{
     ConnectionKind, OutboxConnection,
     change::{Change, EarlierWrites, Operation},
+    changes::diff::Transition,
     children::relation::Table,
     error::SaveError,
     key,
@@ -24,7 +25,11 @@ use super::{
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
-    event::{Envelope, MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy, excerpt, secret, with_tenant_prefix},
+    event::{
+        ERASED_HEADER, Envelope, MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy,
+        changes::{CHANGED_EVENT, erase_values},
+        erase_headers, excerpt, secret, with_tenant_prefix,
+    },
     store::outbox::{
         append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
         timers::{self, NewTimer, Owner, TimerChange},
@@ -63,7 +68,7 @@ pub struct Saved<M, T = ()> {
     pub model: M,
     /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
-    /// The stored events, in the order they were emitted.
+    /// The stored events, in the order they were emitted. A [`Changed`](super::Changed) comes last.
     pub events: Vec<StoredEvent>,
     /// The names passed to `cancel_timer` whose timers were still waiting. Any other has already fired, or was never
     /// saved. Always empty for `delete`, which first cancels all timers.
@@ -159,7 +164,7 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         let child_keys = check_reparenting(aggregate, &changes, db)?;
         // A child from another aggregate also has stored values, but needs the previous error's remedy.
         changes.iter().try_for_each(Change::check_values)?;
-        let events = EventIds::of(states.iter().map(|state| state.pending()));
+        let events = EventIds::of(states.iter().map(|state| state.pending())).with_changes(table);
         let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
         #[cfg(feature = "testing")]
         let observed: Vec<_> = states
@@ -167,7 +172,8 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
             .zip(&changes)
             .map(|(state, change)| Observed::new(state, change, Operation::Save, db))
             .collect();
-        let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, tx).await;
+        let joined = db.as_tx();
+        let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, joined, tx).await;
         let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
             .instrument(span)
             .await
@@ -198,16 +204,16 @@ pub fn delete<'a, A: Aggregate, C: OutboxConnection>(root: &'a mut A, db: &'a C)
     delete_root(root, db.connection_kind())
 }
 
-fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
+pub(super) fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
     Box::pin(async move {
-        let &Table { aggregate, sequence_name, .. } = root.state().table();
+        let table @ &Table { aggregate, sequence_name, .. } = root.state().table();
         let change = prepare(root, Operation::Delete, db)?;
         let child_keys = check_reparenting(aggregate, std::slice::from_ref(&change), db)?;
         let state = root.state();
         let resolved = change.resolve(state.queue(), &change.given)?;
         let queue = resolved.as_ref().unwrap_or(state.queue());
         let aggregate_id = key::encode(aggregate, change.given.key())?;
-        let new_events = build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?;
+        let mut new_events = build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?;
         let mut timers = Vec::new();
         // A projection may delete its rows, for which it cannot have scheduled timers.
         if check_may_append(db, aggregate).is_ok() {
@@ -217,17 +223,18 @@ fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFut
         #[cfg(feature = "testing")]
         let observed = Observed::new(state, &change, Operation::Delete, db);
         let id = aggregate_id.as_str();
-        let new_events = &new_events;
+        let joined = db.as_tx();
         let work = async move |tx: ConnectionRef<'_>| {
             lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
-            change.delete(tx).await?;
+            let transition = change.delete(tx).await?;
+            new_events.extend(build_changed(table, &transition, id, joined)?);
             #[cfg(feature = "testing")]
             super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
-            let events = append_events(aggregate, tx, new_events).await?;
+            let events = append_events(aggregate, tx, &new_events).await?;
             let cancelled_timers = change_timers(aggregate, tx, timers).await?;
             Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
         };
-        let events = EventIds::of(std::iter::once(state.pending()));
+        let events = EventIds::of(std::iter::once(state.pending())).with_changes(table);
         let span = span::save(aggregate, state.pending().len());
         let (deleted, commit_status) = save_transaction::run(aggregate, db, events, work)
             .instrument(span)
@@ -279,7 +286,7 @@ fn prepare(root: &mut dyn AnyRoot, operation: Operation, db: ConnectionKind<'_>)
     if let ConnectionKind::Pool(pool) = db {
         check_not_nested(pool)?;
     }
-    if state.has_pending() {
+    if state.has_pending() || state.table().is_tracked() {
         check_may_append(db, aggregate)?;
     }
     for event in state.pending() {
@@ -348,9 +355,10 @@ fn check_distinct(aggregate: &'static str, roots: &[&State]) -> Result<(), SaveE
 
 /// Writes all rows in key order, then appends all events. Returns the stored roots in the order of `roots`.
 async fn write_all(
-    table: &Table,
+    table: &'static Table,
     roots: &[&State],
     changes: Vec<Change>,
+    joined: Option<&Tx>,
     tx: ConnectionRef<'_>,
 ) -> Result<Vec<(Node, Saved<()>)>, SaveFailure> {
     let &Table { aggregate, sequence_name, .. } = table;
@@ -378,11 +386,13 @@ async fn write_all(
         let queue = root.queue();
         let resolved = change.resolve(queue, &stored.row)?;
         let queue = resolved.as_ref().unwrap_or(queue);
+        let first = new_events.len();
         new_events.extend(build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?);
+        new_events.extend(build_changed(table, &change.transition, &aggregate_id, joined)?);
         let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
         #[cfg(feature = "testing")]
         super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
-        rows.push((stored, aggregate_id, queue.events.len(), timers));
+        rows.push((stored, aggregate_id, new_events.len() - first, timers));
     }
     let mut appended = append_events(aggregate, tx, &new_events).await?.into_iter();
 
@@ -443,6 +453,30 @@ pub(super) fn build_events(
             Ok(new_event)
         })
         .collect()
+}
+
+/// Returns the change event of a write, if it needs one. `joined` is the caller's transaction.
+pub(super) fn build_changed(
+    table: &'static Table,
+    transition: &Transition,
+    aggregate_id: &str,
+    joined: Option<&Tx>,
+) -> Result<Option<NewEvent>, SaveError> {
+    let &Table { aggregate, sequence_name, .. } = table;
+    let Some(payload) = transition.payload(table) else { return Ok(None) };
+    let built = build_events(aggregate, sequence_name, &[PendingEvent::changed()], aggregate_id)?.pop();
+    let Some(mut event) = built.map(|event| NewEvent { payload, ..event }) else { return Ok(None) };
+    // A transaction that erases an aggregate and then clears its row must not store the old values again.
+    let key = with_tenant_prefix(aggregate_id, &event.headers);
+    if joined.is_some_and(|tx| tx.writes().erasures().iter().any(|(name, id)| *name == aggregate && *id == key)) {
+        erase_headers(&mut event.headers);
+        if erase_values(&mut event.payload) {
+            event.headers.insert(ERASED_HEADER.to_owned(), "true".to_owned());
+        }
+    }
+    #[cfg(feature = "testing")]
+    super::missing_events::record_change(table, &event, transition);
+    Ok(Some(event))
 }
 
 /// Fails if the declaration of `aggregate` does not allow its use in the current scope.
@@ -534,7 +568,9 @@ pub(super) async fn append_events(
     new_events: &[NewEvent],
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
     let sequences = append(&tx, new_events).await.map_err(|source| {
-        let duplicate = new_events.first().filter(|_| is_duplicate_event(tx.get_database_backend(), &source));
+        // Each attempt gives a change event a new ID.
+        let first = new_events.iter().find(|event| event.event_type != CHANGED_EVENT);
+        let duplicate = first.filter(|_| is_duplicate_event(tx.get_database_backend(), &source));
         SaveFailure::from_append(aggregate, source, duplicate.map(|event| event.event_id))
     })?;
     #[cfg(feature = "testing")]

@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use super::{
     ConnectionKind,
+    children::relation::Table,
     error::{SaveError, WriteError},
     pending::PendingEvent,
     state::CommitStatus,
@@ -24,11 +25,13 @@ pub(super) struct EventIds {
     ids: Vec<Uuid>,
     /// Whether every root has an event. Only then can the log prove that the whole save has committed.
     covers_all_roots: bool,
+    /// Whether a change event may follow, whose existence and ID only the write decides.
+    has_changes: bool,
 }
 
 impl EventIds {
     pub(super) fn appended(events: &[NewEvent]) -> Self {
-        Self { ids: events.iter().map(|event| event.event_id).collect(), covers_all_roots: true }
+        Self { ids: events.iter().map(|event| event.event_id).collect(), covers_all_roots: true, has_changes: false }
     }
 
     /// Collects the IDs from the pending events of each root.
@@ -36,7 +39,16 @@ impl EventIds {
         Self {
             ids: roots.clone().flatten().map(PendingEvent::event_id).collect(),
             covers_all_roots: !roots.any(<[_]>::is_empty),
+            has_changes: false,
         }
+    }
+
+    pub(super) fn with_changes(self, table: &Table) -> Self {
+        Self { has_changes: table.is_tracked(), ..self }
+    }
+
+    fn may_append(&self) -> bool {
+        self.has_changes || !self.ids.is_empty()
     }
 }
 
@@ -131,7 +143,7 @@ where
             let section = AtomicSection::begin_unguarded(tx).await;
             let value =
                 run_joined(aggregate, section, work).await.map_err(|failure| failure.into_joined_error(aggregate))?;
-            if !events.ids.is_empty() {
+            if events.may_append() {
                 signal::hinted();
             }
             Ok((value, CommitStatus::Unknown))
@@ -158,7 +170,7 @@ where
                 Ok(value) => {
                     #[cfg(feature = "testing")]
                     super::races::watch(tx);
-                    if !events.ids.is_empty() {
+                    if events.may_append() {
                         tx.on_commit(signal::committed);
                     }
                     Ok((value, CommitStatus::Pending(tx.scope().clone())))
@@ -199,7 +211,7 @@ where
     super::races::end_transaction();
     match result {
         Ok(value) => {
-            if events.ids.is_empty() {
+            if !events.may_append() {
                 commit(aggregate, tx).await?;
                 return Ok((value, CommitStatus::Committed));
             }

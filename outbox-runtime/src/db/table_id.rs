@@ -1,5 +1,7 @@
 //! The name of an entity's table, and the facts about it that only the database's catalogue has.
 
+use std::fmt;
+
 use sea_orm::{ConnectionTrait, DbBackend, DbErr, EntityName, Statement, sea_query::Expr};
 
 use super::Dialect;
@@ -12,6 +14,13 @@ pub(crate) const HAS_TRIGGERS: &str = "__has_triggers";
 pub(crate) struct TableId {
     pub(crate) schema: Option<String>,
     pub(crate) name: &'static str,
+}
+
+impl fmt::Display for TableId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.schema.iter().try_for_each(|schema| write!(f, "{schema}."))?;
+        f.write_str(self.name)
+    }
 }
 
 impl TableId {

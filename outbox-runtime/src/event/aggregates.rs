@@ -24,6 +24,8 @@ pub struct AggregateDescriptor {
     pub(crate) requires_tenant: bool,
     /// Whether the aggregate is declared with `tenant = false`.
     pub(crate) ignores_tenant: bool,
+    /// Whether the aggregate is declared with `changes(…)`.
+    pub(crate) has_changes: bool,
 }
 
 inventory::collect!(AggregateDescriptor);
@@ -31,7 +33,15 @@ inventory::collect!(AggregateDescriptor);
 impl AggregateDescriptor {
     #[doc(hidden)]
     pub const fn __new(name: &'static str, sequence_name: &'static str, rust_path: &'static str) -> Self {
-        Self { name, sequence_name, rust_path, formerly: &[], requires_tenant: false, ignores_tenant: false }
+        Self {
+            name,
+            sequence_name,
+            rust_path,
+            formerly: &[],
+            requires_tenant: false,
+            ignores_tenant: false,
+            has_changes: false,
+        }
     }
 
     #[doc(hidden)]
@@ -42,6 +52,11 @@ impl AggregateDescriptor {
     #[doc(hidden)]
     pub const fn __tenant(self, tenant: bool) -> Self {
         Self { requires_tenant: tenant, ignores_tenant: !tenant, ..self }
+    }
+
+    #[doc(hidden)]
+    pub const fn __changes(self) -> Self {
+        Self { has_changes: true, ..self }
     }
 
     /// Returns all aggregates linked into the program, in unspecified order.

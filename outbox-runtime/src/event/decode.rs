@@ -15,6 +15,7 @@ use serde_json::Value;
 use serde_path_to_error::Track;
 
 use super::{
+    changes::CHANGED_EVENT,
     edit::edit_payload,
     envelope::{Envelope, LOCAL_EVENT, SKIPPED_EVENT},
     error::{DecodeError, excerpt},
@@ -48,11 +49,11 @@ impl<P: Payload> EventSet for P {
 pub(crate) const ANY_EVENT_TYPE: &str = "*";
 
 /// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] and [`LOCAL_EVENT`]
-/// markers, and the occurrences of jobs.
+/// markers, the occurrences of jobs, and the change event `Changed`, which only a set that names it receives.
 #[diagnostic::do_not_recommend]
 impl EventSet for Envelope {
     fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
-        if raw.event_type == SKIPPED_EVENT || raw.event_type == LOCAL_EVENT || is_job(&raw.event_type) {
+        if matches!(raw.event_type.as_str(), SKIPPED_EVENT | LOCAL_EVENT | CHANGED_EVENT) || is_job(&raw.event_type) {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
         Ok(vec![raw.clone()])

@@ -60,6 +60,9 @@ pub(super) fn emits(aggregate: &str, event_type: &str) -> bool {
 /// Returns the names of the linked aggregates that can emit `event_type`, which may be a former name.
 #[cfg(feature = "_database")]
 pub(crate) fn emitters(event_type: &str) -> Vec<&'static str> {
+    if event_type == super::changes::CHANGED_EVENT {
+        return super::changes::tracked_aggregates().collect();
+    }
     let current = super::descriptor::EventDescriptor::find(event_type).map(|event| event.event_type);
     let events = inventory::iter::<EmittedEvent>();
     events

@@ -19,6 +19,7 @@ use std::{
 use serde_json::{Map, Value};
 
 use super::{
+    changes::{CHANGED_EVENT, CHANGED_VERSION, erase_values, is_tracked},
     descriptor::{EventDescriptor, Redaction, Shape},
     emitted::emits,
     envelope::{ERASED_HEADER, Envelope, Headers, LOCAL_EVENT, SKIPPED_EVENT},
@@ -59,6 +60,7 @@ pub(crate) fn declared_rules(aggregate: &str) -> Erased {
             versions.extend((1..=known.latest_version).map(|version| (name, version)));
         }
     }
+    versions.extend(is_tracked(aggregate).then_some((CHANGED_EVENT, CHANGED_VERSION)));
     versions.sort_unstable();
     versions.dedup();
     versions
@@ -80,6 +82,10 @@ fn declared_rule(event_type: &str, schema_version: u16) -> Rule {
             }
         }
     }
+    if event_type == CHANGED_EVENT {
+        // A release that lacks this event would otherwise choose empty objects, which stand for `NULL`.
+        rule.values = rule.fields.iter().map(|name| (child_pointer("", name), Value::Null)).collect();
+    }
     rule
 }
 
@@ -99,7 +105,9 @@ pub(crate) fn erase_original(event: &mut Envelope, marker: &mut Erased) -> Resul
     // The JSON Schema of each struct for this version, and whether the original decodes as that struct.
     let shapes = catch_unwind(AssertUnwindSafe(|| shapes_of(event))).unwrap_or_default();
     erase_payload(event, &mut rule)?;
-    if let Some(eraser) = Eraser::if_sensitive(event)? {
+    if !is_change(event)
+        && let Some(eraser) = Eraser::if_sensitive(event)?
+    {
         erase_undeclared(&eraser, &shapes, event, &mut rule);
     }
     // An operator may have replaced an undecodable event. A replacement that decodes must leave the ID in
@@ -233,6 +241,10 @@ fn erase_library_event(event: &mut Envelope) -> bool {
     is_skipped || event.event_type == LOCAL_EVENT || event.event_type == Erased::TYPE
 }
 
+fn is_change(event: &Envelope) -> bool {
+    event.event_type == CHANGED_EVENT && event.schema_version == CHANGED_VERSION
+}
+
 fn covers(rule: &Rule, event: &Envelope) -> bool {
     rule.event_type == event.event_type && rule.schema_version == event.schema_version
 }
@@ -248,6 +260,10 @@ fn apply_values(rule: &Rule, payload: &mut Value) {
 
 /// Erases a payload according to the structs in this program, and records the changes in `rule`.
 fn erase_payload(event: &mut Envelope, rule: &mut Rule) -> Result<(), String> {
+    if is_change(event) {
+        erase_values(&mut event.payload);
+        return Ok(());
+    }
     let Some(eraser) = Eraser::if_sensitive(event)? else { return Ok(()) };
     // The payload as operators see it. Whatever is masked or missing there is sensitive.
     let shown = Redactor::new(&event.event_type, event.schema_version).redact(&event.payload);

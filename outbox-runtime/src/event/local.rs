@@ -14,6 +14,7 @@ use std::{collections::BTreeSet, sync::LazyLock};
 use serde_json::json;
 
 use super::{
+    changes::{CHANGED_EVENT, tracked_aggregates},
     descriptor::EventDescriptor,
     envelope::{Envelope, Headers, LOCAL_EVENT},
     headers::TENANT_HEADER,
@@ -27,7 +28,8 @@ pub(crate) const LOCAL_HEADER: &str = "outbox-local";
 pub(crate) fn linked_types() -> &'static BTreeSet<&'static str> {
     static NAMES: LazyLock<BTreeSet<&'static str>> = LazyLock::new(|| {
         let events = EventDescriptor::all().filter(|event| event.local);
-        events.flat_map(|event| event.formerly.iter().copied().chain([event.event_type])).collect()
+        let changed = tracked_aggregates().next().map(|_| CHANGED_EVENT);
+        events.flat_map(|event| event.formerly.iter().copied().chain([event.event_type])).chain(changed).collect()
     });
     &NAMES
 }

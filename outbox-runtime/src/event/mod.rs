@@ -6,6 +6,7 @@
 // This module is also compiled without a database feature. Its code and links must not refer to other modules.
 
 mod aggregates;
+pub(crate) mod changes;
 mod cloudevents;
 mod decode;
 mod descriptor;
@@ -104,6 +105,8 @@ pub(crate) use upcaster::ExternalStep;
 pub use upcaster::UpcasterError;
 #[doc(hidden)]
 pub use upcaster::{ExternalFrom, ExternalFromJson};
+#[cfg(feature = "_database")]
+pub(crate) use validate::is_storable;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
 pub(crate) use validate::{check_json_size, to_payload, to_validated_json};
 #[cfg(feature = "schema-lock")]

@@ -9,6 +9,7 @@ use std::{fmt, ptr};
 use serde_json::{Map, Value};
 
 use super::{
+    changes::{CHANGED_EVENT, CHANGED_VERSION, VALUE_FIELDS},
     descriptor::{EventDescriptor, Redaction, Shape},
     envelope::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT},
     job::is_job,
@@ -129,7 +130,7 @@ pub(crate) fn is_sensitive(event_type: &str) -> bool {
 }
 
 pub(crate) fn has_redacted_fields(event_type: &str) -> bool {
-    EventDescriptor::all_of(event_type).any(|event| !event.redactions.is_empty())
+    event_type == CHANGED_EVENT || EventDescriptor::all_of(event_type).any(|event| !event.redactions.is_empty())
 }
 
 /// Reduces a message of serde to the types that it names, because it may quote the offending value. Returns `None` if
@@ -187,6 +188,7 @@ impl Redactor {
     pub(super) fn new(event_type: &str, version: u16) -> Self {
         match event_type {
             SKIPPED_EVENT => return Self::Known(Vec::new()),
+            CHANGED_EVENT if version == CHANGED_VERSION => return Self::Known(vec![Redaction::Fields(VALUE_FIELDS)]),
             // The body comes from an unknown producer and may contain anything.
             UNREADABLE_EVENT => return Self::Known(vec![Redaction::Fields(&["body"])]),
             _ => {}

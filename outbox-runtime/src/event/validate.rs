@@ -328,6 +328,12 @@ pub(crate) fn find_key(written: &Value, read: &Value, is_wanted: EntryFilter<'_>
     }
 }
 
+/// Returns whether every database can store `value` inside this many objects of a payload.
+#[cfg(feature = "_database")]
+pub(crate) fn is_storable(value: &Value, depth: usize) -> bool {
+    find_unstorable(value, depth).is_none()
+}
+
 /// Creates the error for a path.
 type ErrorAt = fn(String) -> PayloadError;
 

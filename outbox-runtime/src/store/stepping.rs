@@ -14,7 +14,10 @@ use super::{
     parked_event::error_text,
     stats::query::fetch,
 };
-use crate::db::{Dialect, FromRow, Row as _, StoreError, autocommit};
+use crate::{
+    db::{Dialect, FromRow, Row as _, StoreError, autocommit},
+    event::changes::CHANGED_EVENT,
+};
 
 /// A timer, a saga's deadline, or the next call for a document.
 #[derive(Debug, FromRow)]
@@ -78,6 +81,19 @@ pub(crate) async fn published(db: &DatabaseConnection, since: DateTime<Utc>) -> 
 /// Returns the ID and type of every event in the log.
 pub(crate) async fn logged(db: &DatabaseConnection) -> Result<Vec<(Uuid, String)>, StoreError> {
     fetch(db, "SELECT event_id, event_type FROM outbox_events", &[]).await
+}
+
+/// A change event in the log.
+#[derive(FromRow)]
+pub(crate) struct LoggedChange {
+    pub(crate) event_id: Uuid,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+}
+
+pub(crate) async fn changes(db: &DatabaseConnection) -> Result<Vec<LoggedChange>, StoreError> {
+    let sql = "SELECT event_id, aggregate_type, aggregate_id FROM outbox_events WHERE event_type = $1";
+    fetch(db, sql, &[CHANGED_EVENT.into()]).await
 }
 
 /// Finds a table by its name in lowercase. The result has a schema only if `schema` is set.

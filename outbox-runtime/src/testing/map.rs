@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fmt};
 
 use crate::{
     consumer::base::config::KindConfig,
-    event::{ANY_EVENT_TYPE, AggregateDescriptor, EventDescriptor, Reader, emitted_structs},
+    event::{ANY_EVENT_TYPE, AggregateDescriptor, EventDescriptor, Reader, changes::CHANGED_EVENT, emitted_structs},
     service::ServiceBuilder,
 };
 
@@ -85,6 +85,9 @@ impl fmt::Display for EventMap {
             if AggregateDescriptor::all().any(|root| root.name == name && is_selected(root.rust_path)) {
                 edges.extend(Node::of_struct(type_name).map(|event| (Node::new(Kind::Aggregate, name), event)));
             }
+        }
+        for root in AggregateDescriptor::all().filter(|root| root.has_changes && is_selected(root.rust_path)) {
+            edges.insert((Node::new(Kind::Aggregate, root.name), Node::new(Kind::Event, CHANGED_EVENT)));
         }
         let mut nodes = self.consumers.clone();
         nodes.extend(edges.iter().flat_map(|(from, to)| [from.clone(), to.clone()]));

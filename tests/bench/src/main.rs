@@ -5,6 +5,7 @@
 
 #[cfg(feature = "brokers")]
 mod brokers;
+mod changes;
 mod cleanup;
 mod consumer;
 mod cost;
@@ -73,6 +74,8 @@ enum Suite {
         #[arg(long)]
         by_hand: bool,
     },
+    /// Compares `changes(…)` with a handwritten event that has the same values.
+    Changes(changes::ChangesArguments),
     /// Measures the cost of global ordering.
     Stream(stream::StreamArguments),
     /// Measures relay throughput while draining a backlog.
@@ -175,6 +178,7 @@ impl Suite {
             Self::Peers(arguments) => (postgres, arguments.options.json),
             Self::Producer(arguments) => (postgres, arguments.options.json),
             Self::ModifyEach(arguments) => (postgres, arguments.options.json),
+            Self::Changes(arguments) => (postgres, arguments.options.json),
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
@@ -255,6 +259,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         Suite::Producer(arguments) => producer::run(&arguments).await,
         Suite::ModifyEach(arguments) => modify_each::run(&arguments).await,
         Suite::ModifyEachChild { url, rows, by_hand } => modify_each::run_child(&url, rows, by_hand).await,
+        Suite::Changes(arguments) => changes::run(&arguments).await,
         Suite::Relay(arguments) => relay::run(&arguments).await,
         Suite::Latency(arguments) => latency::run(&arguments).await,
         Suite::Consumer(arguments) => consumer::run(&arguments).await,

@@ -3,4 +3,5 @@
 #[macro_use]
 extern crate outbox_test_macros;
 
+mod changes;
 mod secrets;

@@ -10,6 +10,8 @@
 
 #[path = "pass/changelog.rs"]
 pub mod changelog;
+#[path = "pass/changes.rs"]
+pub mod changes;
 #[path = "pass/children.rs"]
 pub mod children;
 #[path = "pass/crate_override.rs"]

@@ -6,6 +6,7 @@ use syn::ItemStruct;
 
 use super::{
     super::{
+        changes,
         check::{Aggregate, Version},
         fields::{Field, Fields},
         silent,
@@ -19,8 +20,16 @@ pub(super) fn expand(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
     let aggregate_impl = aggregate_impl(aggregate, fields);
     let descriptor = descriptor(aggregate);
     let Aggregate { root, krate, .. } = aggregate;
+    let tracked = aggregate.changes.is_some().then(|| {
+        quote! {
+            #[automatically_derived]
+            impl #krate::aggregate::Tracked for #root {
+                const __HAS_CHANGES: () = ();
+            }
+        }
+    });
     quote! {
-        #definition #deref #aggregate_impl #descriptor
+        #definition #deref #aggregate_impl #tracked #descriptor
         #krate::__private::inventory::submit! {
             #krate::__private::LinkedTable(<#root as #krate::aggregate::Aggregate>::__table)
         }
@@ -76,6 +85,7 @@ fn aggregate_impl(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
     let equality = fields::equality(&quote!(Self::Model), krate);
     let silent_checks = silent::field_checks(&aggregate.silent, fields);
     let silent = silent::description(&aggregate.silent);
+    let changes = aggregate.changes.as_ref().map(|listed| changes::description(listed, krate));
     let tables = fields::tables(fields, krate);
     let initializers = fields::initializers(fields, krate);
     let accessors = fields::child_accessors(fields, krate);
@@ -94,7 +104,7 @@ fn aggregate_impl(aggregate: &Aggregate, fields: &Fields) -> TokenStream {
                 #silent_checks
                 TABLE.get_or_init(|| {
                     let __fields = { #tables };
-                    #krate::__private::describe_root::<Self>(#generated, #equality, __fields) #silent
+                    #krate::__private::describe_root::<Self>(#generated, #equality, __fields) #silent #changes
                 })
             }
             fn __new(__model: Self::Model, __state: #krate::__private::RootState<Self>) -> Self {
@@ -129,6 +139,7 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { root, name, sequence_name, former_names, krate, .. } = aggregate;
     let formerly = (!former_names.is_empty()).then(|| quote!(.__formerly(&[#(#former_names),*])));
     let tenant = aggregate.tenant.map(|tenant| quote!(.__tenant(#tenant)));
+    let changes = aggregate.changes.is_some().then(|| quote!(.__changes()));
     quote! {
         #krate::__private::inventory::submit! {
             #krate::event::AggregateDescriptor::__new(
@@ -138,6 +149,7 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
             )
             #formerly
             #tenant
+            #changes
         }
     }
 }

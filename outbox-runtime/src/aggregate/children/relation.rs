@@ -4,7 +4,8 @@ use std::collections::{HashMap, HashSet};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    ConnectionTrait, DbBackend, EntityTrait, IntoActiveModel, RelationDef, TryIntoModel, Value, sea_query::Expr,
+    ColumnTrait, ConnectionTrait, DbBackend, EntityTrait, IntoActiveModel, RelationDef, TryIntoModel, Value,
+    sea_query::Expr,
 };
 
 use super::{
@@ -12,6 +13,7 @@ use super::{
     statements::Statements,
 };
 use crate::aggregate::{
+    changes::list::TrackedColumn,
     columns::{Columns, ListedField},
     entity::{AnyEntity, entity_of},
     error::WriteError,
@@ -54,6 +56,8 @@ pub struct Table {
     pub(in crate::aggregate) silent: &'static [&'static str],
     #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "only tests look for missing events"))]
     pub(in crate::aggregate) has_silent_deletes: bool,
+    /// The columns in `changes(…)`.
+    pub(in crate::aggregate) changes: Vec<TrackedColumn>,
     layout: Result<(Columns, Vec<Relation>), Unsupported>,
 }
 
@@ -81,6 +85,7 @@ impl Table {
             has_shared_children: false,
             silent: &[],
             has_silent_deletes: false,
+            changes: Vec::new(),
             layout,
         };
         table.has_shared_children = table.descendants().iter().any(|relation| relation.is_shared);
@@ -102,6 +107,16 @@ impl Table {
     #[must_use]
     pub fn with_silent(self, silent: &'static [&'static str], has_silent_deletes: bool) -> Self {
         Self { silent, has_silent_deletes, ..self }
+    }
+
+    /// Adds the entries of `changes(…)`.
+    #[must_use]
+    pub fn with_changes<C: ColumnTrait>(self, listed: &[C], masked: &[C]) -> Self {
+        Self { changes: TrackedColumn::all(listed, masked), ..self }
+    }
+
+    pub(in crate::aggregate) fn is_tracked(&self) -> bool {
+        !self.changes.is_empty()
     }
 
     pub(in crate::aggregate) fn parts(&self) -> Result<(&Columns, &[Relation]), WriteError> {
@@ -156,6 +171,21 @@ pub(crate) fn linked_tables() -> Vec<&'static str> {
         names.extend(table.descendants().iter().map(|relation| relation.columns.table));
     }
     names
+}
+
+/// Returns the tables of the linked roots with `changes(…)`, in the same order for each call.
+pub(in crate::aggregate) fn tracked_tables() -> impl Iterator<Item = &'static Table> {
+    inventory::iter::<LinkedTable>.into_iter().map(|LinkedTable(table)| table()).filter(|table| table.is_tracked())
+}
+
+/// Describes the table, name and type of each column in the `changes(…)` of `aggregate`.
+#[cfg(feature = "schema-lock")]
+pub(crate) fn describe_tracked_columns(aggregate: &str) -> impl Iterator<Item = String> {
+    tracked_tables().filter(move |table| table.aggregate == aggregate).flat_map(|table| {
+        table.changes.iter().map(|TrackedColumn { name, value_type, .. }| {
+            format!("{}.{name} {}", table.entity.table(), value_type.as_deref().unwrap_or("masked"))
+        })
+    })
 }
 
 /// The table of a `#[children]` field, and how it refers to its parent.
@@ -251,7 +281,7 @@ impl Relation {
     }
 
     pub(in crate::aggregate) fn writer(&self) -> RowWriter<'_> {
-        RowWriter { columns: &self.columns, entity: self.entity }
+        RowWriter::new(&self.columns, self.entity)
     }
 
     pub(super) fn foreign_key_columns(&self) -> Vec<usize> {

@@ -8,7 +8,7 @@ use crate::{
         },
         delivery::dispatch::Handlers,
     },
-    event::{ANY_EVENT_TYPE, EventDescriptor, secret},
+    event::{ANY_EVENT_TYPE, EventDescriptor, changes::CHANGED_EVENT, secret},
     transport::StartFrom,
 };
 
@@ -56,7 +56,9 @@ pub(super) fn missing_erasure_choice(config: &Config, handlers: &Handlers) -> Op
             || starts.iter().any(|name| event.matches_type(name))
     };
     let affected = EventDescriptor::all().filter(|event| !event.redactions.is_empty() && has_effects(event));
-    let event_type = affected.map(|event| event.event_type).min()?;
+    let mut named = handlers.effect_types().iter().copied().chain(starts.iter().map(String::as_str));
+    let changes = named.find(|name| *name == CHANGED_EVENT).map(|_| CHANGED_EVENT);
+    let event_type = affected.map(|event| event.event_type).chain(changes).min()?;
     Some(format!(
         "`{event_type}` runs effects or starts a saga, but an erasure can clear its redacted fields first; call \
          `effects_for_erased_events()` to run them with the cleared values, or `skip_effects_for_erased_events()`"

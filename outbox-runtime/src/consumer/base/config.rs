@@ -13,10 +13,12 @@ use crate::{
     backoff::RetryPolicy,
     event::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
-        MISSED_HEADER, Payload as _, TENANT_HEADER, emitters, secret,
+        MISSED_HEADER, Payload as _, TENANT_HEADER,
+        changes::{CHANGED_EVENT, CHANGED_VERSION, tracked_aggregates},
+        emitters, secret,
     },
     store::inbox::{
-        record::{PersonalData, Record},
+        record::{PersonalData, Record, covers_type},
         states::{Kind, Order},
         tables::Table,
     },
@@ -258,7 +260,7 @@ impl Config {
     /// Returns whether this release handles the type, or has dropped it explicitly.
     pub(crate) fn knows_event_type(&self, name: &str) -> bool {
         self.event_types.contains(name)
-            || self.event_types.contains(ANY_EVENT_TYPE)
+            || (self.event_types.contains(ANY_EVENT_TYPE) && covers_type(ANY_EVENT_TYPE, name))
             || self.dropped_types.contains(name)
     }
 
@@ -283,8 +285,9 @@ impl Config {
     /// Returns a hash that differs between releases that can apply different events. A needless difference costs one
     /// more attempt of each event that waits for an upgrade.
     pub(crate) fn release(&self, set_names: &[&str]) -> i64 {
-        let versions: BTreeSet<_> =
-            inventory::iter::<EventDescriptor>().map(|event| (event.event_type, event.latest_version)).collect();
+        let declared = inventory::iter::<EventDescriptor>().map(|event| (event.event_type, event.latest_version));
+        let changed = tracked_aggregates().map(|_| (CHANGED_EVENT, CHANGED_VERSION));
+        let versions: BTreeSet<_> = declared.chain(changed).collect();
         let abilities =
             (set_names, versions, &self.event_types, &self.dropped_types, self.sagas(), self.parks_unknown_types);
         (xxh3_64(format!("{abilities:?}").as_bytes()) >> 1).cast_signed()

@@ -12,7 +12,7 @@ use super::handler::Output;
 use crate::{
     consumer::base::{delivery::Delivery, types::Failure},
     db::Tx,
-    event::{DecodeError, EventSet},
+    event::{DecodeError, EventSet, changes::check_named},
     telemetry::span,
 };
 
@@ -34,6 +34,7 @@ pub(super) struct Collected<E> {
 
 impl<E: EventSet + Send + 'static> Collect for Collected<E> {
     fn push(&mut self, delivery: &Delivery) -> Result<(), DecodeError> {
+        check_named(delivery.event(), E::event_types)?;
         self.events.extend(with_deliveries(E::decode(delivery.envelope())?, delivery));
         Ok(())
     }

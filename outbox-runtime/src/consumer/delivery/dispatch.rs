@@ -35,7 +35,10 @@ use crate::{
         instance::shared::Instance,
     },
     db::Tx,
-    event::{DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT, is_erasure},
+    event::{
+        DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT, changes::check_named,
+        is_erasure,
+    },
     telemetry::{propagation::caused_by, span},
 };
 
@@ -465,6 +468,7 @@ fn check_distinct(types: &[&str], closures: &str) -> Result<(), ConsumerError> {
 
 fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {
     Box::new(move |event| {
+        check_named(event, E::event_types)?;
         // `collect` would add dozens of functions to the application for each handler.
         let mut calls = Vec::new();
         for part in E::decode(event)? {
@@ -485,6 +489,7 @@ fn prepare_handler<E: EventSet + Send + 'static>(handler: impl Handler<E>) -> Pr
 /// Like [`prepare`], but with one call for all parts of an event.
 fn prepare_together<E: EventSet, C>(bind: impl Fn(Vec<E>) -> C + Send + Sync + 'static) -> Prepare<C> {
     Box::new(move |event| {
+        check_named(event, E::event_types)?;
         let parts = E::decode(event)?;
         Ok(if parts.is_empty() { Vec::new() } else { vec![bind(parts)] })
     })

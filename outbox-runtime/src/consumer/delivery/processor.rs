@@ -59,8 +59,8 @@ use crate::{
         without_deadlines,
     },
     event::{
-        ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, is_erasure, job::is_job,
-        reply_to, secret,
+        ANY_EVENT_TYPE, DecodeError, Envelope, LOCAL_EVENT, SKIPPED_EVENT, UNREADABLE_EVENT, changes::CHANGED_EVENT,
+        is_erasure, job::is_job, reply_to, secret,
     },
     fault::{FaultPoint, reach},
     store::inbox::{
@@ -619,7 +619,7 @@ impl Processor {
         let may_decode = || is_undecided || !self.handlers.is_unknown(event);
         if config.event_types.contains(event.event_type.as_str()) || (!inspects_all && may_decode()) {
             Interest::Handled
-        } else if inspects_all || event.event_type.starts_with("outbox.") {
+        } else if event.event_type != CHANGED_EVENT && (inspects_all || event.event_type.starts_with("outbox.")) {
             Interest::Inspected
         } else {
             Interest::Unhandled
@@ -661,6 +661,7 @@ impl Processor {
                     || event.event_type == SKIPPED_EVENT
                     || event.event_type == LOCAL_EVENT
                     || is_job(&event.event_type)
+                    || event.event_type == CHANGED_EVENT
                     || is_erasure(event) =>
             {
                 return Ok(Outcome::Unhandled { info, more_due, continuity });

@@ -40,7 +40,7 @@ use crate::{
     db::{
         StoreError, TransactionGuard, TxError, WatchProbe, begin, copy, in_effects, read_committed, without_deadlines,
     },
-    event::{StoredError, is_sensitive},
+    event::{StoredError, changes::CHANGED_EVENT, is_sensitive},
     store::{
         inbox::{
             documents::{Marked, Postponement},
@@ -466,7 +466,7 @@ impl Sender {
 
     /// Hides an error like that of an event, if any of the index's events has redacted fields.
     fn redact(&self, error: &StoredError) -> String {
-        let is_own = |name: &&&str| !name.starts_with("outbox.");
+        let is_own = |name: &&&str| !name.starts_with("outbox.") || **name == CHANGED_EVENT;
         let types = &self.instance.config.event_types;
         if types.iter().filter(is_own).any(|name| is_sensitive(name)) {
             error.redacted(None)

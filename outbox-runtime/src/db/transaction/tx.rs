@@ -193,13 +193,17 @@ struct ParentLink {
     enclosing: Arc<Enclosing>,
     /// The number of unsaved entries that a rollback keeps. `None` once the savepoint is being released.
     checkpoint: Option<usize>,
+    writes: Arc<Writes>,
+    /// The number of erasures that a rollback keeps.
+    erasures: usize,
 }
 
 impl Drop for ParentLink {
     fn drop(&mut self) {
-        let Self { parent, child, enclosing, checkpoint } = self;
+        let Self { parent, child, enclosing, checkpoint, writes, erasures } = self;
         if let Some(checkpoint) = *checkpoint {
             enclosing.unsaved().truncate(checkpoint);
+            writes.erasures().truncate(*erasures);
         }
         parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
         parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
@@ -645,6 +649,8 @@ impl Tx {
             child: Arc::clone(&state),
             enclosing: Arc::clone(&self.enclosing),
             checkpoint: Some(self.enclosing.unsaved().len()),
+            writes: Arc::clone(&self.writes),
+            erasures: self.writes.erasures().len(),
         };
         Ok(Self {
             inner: savepoint,

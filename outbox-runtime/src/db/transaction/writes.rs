@@ -22,6 +22,8 @@ pub(crate) struct Writes {
     /// The number of statements and saves. Any of them may have written any row, through a hook, trigger or function.
     statements: AtomicU64,
     child_keys: Mutex<ChildKeys>,
+    /// The name and the tenant-prefixed ID of each erased aggregate with `changes(…)`. A rollback removes its entries.
+    erasures: Mutex<Vec<(&'static str, String)>>,
 }
 
 impl Writes {
@@ -35,6 +37,10 @@ impl Writes {
 
     pub(crate) fn child_keys(&self) -> MutexGuard<'_, ChildKeys> {
         self.child_keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn erasures(&self) -> MutexGuard<'_, Vec<(&'static str, String)>> {
+        self.erasures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn write_count(&self, row: &RowId) -> u64 {

@@ -1,4 +1,4 @@
-//! Lock files that are sorted sets of lines, and only grow.
+//! Lock files that are sorted sets of lines.
 
 use std::{collections::BTreeSet, path::PathBuf};
 

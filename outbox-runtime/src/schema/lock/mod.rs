@@ -3,6 +3,8 @@
 mod additions;
 mod aggregates;
 mod baseline;
+#[cfg(feature = "_database")]
+mod changes;
 mod compatible;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub(super) mod contracts;

@@ -111,6 +111,7 @@ impl SchemaLock {
     ///
     /// With a field, as in `product.added:name`, accepts only that this field stays visible although another event
     /// redacts its name. `reader:billing` accepts the removal of the reader with that stored name, or a change to it.
+    /// `changes:tag` accepts that a column in the `changes(…)` of that aggregate is removed, renamed or has another type.
     pub fn accept(mut self, subject: impl Into<String>) -> Self {
         self.accepted.push(subject.into());
         self
@@ -167,7 +168,7 @@ impl SchemaLock {
         self
     }
 
-    /// Checks the event types, the sequence names of aggregates, and the readers.
+    /// Checks the event types, the sequence names and `changes(…)` of aggregates, and the readers.
     ///
     /// Returns notes for the developer, such as the added versions, the accepted problems and the outdated lock files.
     ///
@@ -249,6 +250,8 @@ impl SchemaLock {
         run.check_exposure(events);
         if let Some(aggregates) = aggregates {
             run.check_aggregates(aggregates);
+            #[cfg(feature = "_database")]
+            run.check_changes(aggregates);
         }
         run.problems.extend(readers.omissions);
         run.notes.extend(readers.notes);
@@ -470,6 +473,17 @@ impl Run<'_> {
         }
         let add_missing = self.lock.add_missing || self.redo_from.is_some();
         check_aggregate_names(aggregates, directory, add_missing, &mut self.problems);
+    }
+
+    #[cfg(feature = "_database")]
+    fn check_changes(&mut self, aggregates: &[&'static AggregateDescriptor]) {
+        use super::changes::{FILE_NAME, check_changes};
+
+        let lock = self.lock;
+        self.problems.extend(match LineSet::read(lock.directory.join(FILE_NAME), self.redo_from.is_some()) {
+            Ok(locked) => check_changes(aggregates, locked, &lock.accepted, lock.may_write()),
+            Err(problem) => vec![problem],
+        });
     }
 
     fn finish(self) -> Result<Vec<String>, LockError> {

@@ -96,7 +96,7 @@ impl ProcessedEvents {
         let sql = "UPDATE outbox_consumer_processed
              SET unhandled_type = (SELECT NULLIF(q.event_type, '') FROM outbox_consumer_parked q
                      WHERE q.consumer_name = $1 AND q.event_id = $2
-                       AND (q.event_type NOT LIKE 'outbox.%' OR q.event_type = 'outbox.erased'))
+                       AND (q.event_type NOT LIKE 'outbox.%' OR q.event_type IN ('outbox.erased', 'outbox.changed')))
                    WHERE consumer_name = $1 AND event_id = $2";
         tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     db::{Dialect, FromRow, Row as _, StoreError, Tx, TxError, autocommit, begin, read_committed},
-    event::{ANY_EVENT_TYPE, Envelope, is_erasure},
+    event::{ANY_EVENT_TYPE, Envelope, changes::CHANGED_EVENT, is_erasure},
 };
 
 /// An event that had no handler, that an operator has skipped, or that was given up.
@@ -46,7 +46,11 @@ pub(crate) async fn page(
     let dialect = scope.dialect();
     let names = record.coverage.event_types().keys().cloned().chain([GIVEN_UP.to_owned()]);
     let types = (!record.coverage.handles(ANY_EVENT_TYPE)).then(|| dialect.list(names));
-    let is_handled = if types.is_some() { dialect.in_list("unhandled_type", "$3") } else { "1 = 1".to_owned() };
+    let is_handled = match types {
+        Some(_) => dialect.in_list("unhandled_type", "$3"),
+        None if record.coverage.handles(CHANGED_EVENT) => "1 = 1".to_owned(),
+        None => format!("unhandled_type <> '{CHANGED_EVENT}'"),
+    };
     let sql = format!(
         "SELECT event_id, unhandled_type, skipped, processed_at FROM outbox_consumer_processed e
          WHERE consumer_name = $1 AND event_id > $2 AND unhandled_type IS NOT NULL AND {is_handled}

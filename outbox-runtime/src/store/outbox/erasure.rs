@@ -34,8 +34,9 @@ use super::{
 use crate::{
     db::{ConnectionRef, Decode as _, Dialect, FromRow, Row as _, StoreError, autocommit},
     event::{
-        ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SKIPPED_EVENT, TENANT_HEADER, cleared_fields,
-        erase_headers, erase_original, error_group, is_shared_sequence, with_tenant_prefix,
+        ERASED_TEXT, Envelope, Erased, Headers, Payload as _, SHARED_SEQUENCE_ID, SKIPPED_EVENT, TENANT_HEADER,
+        changes::CHANGED_EVENT, cleared_fields, erase_headers, erase_original, error_group, is_shared_sequence,
+        with_tenant_prefix,
     },
     store::preview::as_text,
 };
@@ -499,6 +500,41 @@ pub struct ErasedAggregate {
 fn decode_report(row: &QueryResult) -> Result<Erasure, DbErr> {
     let report: String = row.get("report")?;
     serde_json::from_str(&report).map_err(|error| DbErr::Json(format!("report: {error}")))
+}
+
+/// Returns whether the log has a change event of the aggregate that still has values, and so follows the erasure.
+pub(crate) async fn has_later_values(db: &DatabaseConnection, entry: &ErasedAggregate) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let ErasedAggregate { aggregate_type, aggregate_id, tenant, erasure, .. } = entry;
+    let headers: Headers = tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
+    let is_shared = is_shared_sequence(&erasure.sequence_name);
+    let sequence_id = if is_shared { SHARED_SEQUENCE_ID.into() } else { with_tenant_prefix(aggregate_id, &headers) };
+    let [payload, stored_headers] = ["e.payload", "e.headers"].map(|column| as_text(dialect, column));
+    // Some databases print a space after a colon.
+    let has_object = |field| format!("REPLACE({payload}, ' ', '') LIKE '%\"{field}\":{{%'");
+    let sql = format!(
+        "SELECT e.aggregate_type, {stored_headers} AS headers FROM outbox_events e {}
+         WHERE e.sequence_name = $1 AND e.sequence_id = $2 AND e.aggregate_id = $3
+           AND e.aggregate_sequence > COALESCE((SELECT m.aggregate_sequence FROM outbox_events m WHERE m.event_id = $4), 0)
+           AND e.event_type = '{CHANGED_EVENT}' AND ({} OR {})",
+        sequence_index(dialect),
+        has_object("old"),
+        has_object("new"),
+    );
+    let marker = dialect.uuid(erasure.markers.first().copied().unwrap_or_default());
+    let values = [erasure.sequence_name.as_str().into(), sequence_id.as_ref().into(), aggregate_id.into(), marker];
+    let events = autocommit::fetch_all::<LaterChange>(db, &dialect.statement(sql, values)).await?;
+    let is_own = |event: &LaterChange| {
+        let headers: Headers = serde_json::from_str(&event.headers).unwrap_or_default();
+        event.aggregate_type == *aggregate_type && headers.get(TENANT_HEADER) == tenant.as_ref()
+    };
+    Ok(events.iter().any(|event| !is_shared || is_own(event)))
+}
+
+#[derive(FromRow)]
+struct LaterChange {
+    aggregate_type: String,
+    headers: String,
 }
 
 /// Returns the erasures with an aggregate type and ID, or else all, oldest first.

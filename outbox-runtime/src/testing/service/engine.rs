@@ -25,7 +25,7 @@ use super::{
     chains::MAX_REPETITIONS,
     deployment::{Deployment, TEST, start_clock},
     erasure::ignored_erasures,
-    error::{TestError, endless_chain, missing_events},
+    error::{TestError, endless_chain, missing_events, unexplained_writes},
     outbox::Outbox,
     problem::{Problem, ProblemKind},
     queue::Message,
@@ -35,7 +35,7 @@ use super::{
     worker::{Worker, next_work},
 };
 use crate::{
-    aggregate::{missing_events::Journal, races},
+    aggregate::{changes::unexplained::Snapshots, missing_events::Journal, races},
     clock::{self, test_clock::TestClock},
     consumer::{instance::shared::Instance, stepping::stepper::Mode},
     db::StoreError,
@@ -58,6 +58,7 @@ pub(super) enum Goal {
 pub(super) struct Engine {
     clock: TestClock,
     journal: Journal,
+    snapshots: Snapshots,
     started_at: DateTime<Utc>,
     outboxes: Vec<Outbox>,
     workers: Vec<Worker>,
@@ -101,10 +102,14 @@ impl Engine {
                 }
             }
             let Deployment { outboxes, workers, recorder, inboxes, .. } = Deployment::start(services).await?;
+            let journal = Journal::install();
+            let mut snapshots = Snapshots::default();
+            snapshots.refresh(&journal, outboxes.iter().map(Outbox::db).collect()).await?;
             seed::set_active(true);
             Ok(Self {
                 clock: test_clock,
-                journal: Journal::install(),
+                journal,
+                snapshots,
                 started_at: clock::now(),
                 outboxes,
                 workers,
@@ -174,6 +179,7 @@ impl Engine {
             if !missing.is_empty() {
                 return Err(missing_events(&missing));
             }
+            self.check_tracked_rows().await?;
             let problems = self.problems().await?;
             self.reported_problems = problems.iter().map(|problem| problem.name.clone()).collect();
             let transcript = self.take_transcript(started_at, problems);
@@ -182,6 +188,17 @@ impl Engine {
             }
             Ok(transcript)
         })
+    }
+
+    /// Fails if a row with `changes(…)` differs from its last state and its events. Its current state counts afterwards.
+    pub(super) async fn check_tracked_rows(&mut self) -> Result<(), TestError> {
+        let found = self.snapshots.refresh(&self.journal, self.outboxes.iter().map(Outbox::db).collect()).await?;
+        if found.is_empty() { Ok(()) } else { Err(unexplained_writes(&found)) }
+    }
+
+    /// Lets the next [check](Self::check_tracked_rows) accept the rows as they are.
+    pub(super) fn forget_tracked_rows(&mut self) {
+        self.snapshots = Snapshots::default();
     }
 
     /// Works until `end` without the readers that the seed makes late. Leaves its steps and problems to the next call.

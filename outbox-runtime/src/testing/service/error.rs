@@ -5,7 +5,12 @@ use std::{error::Error as _, fmt};
 use anyhow::anyhow;
 
 use super::transcript::Transcript;
-use crate::{aggregate::missing_events::MissingEvent, db::StoreError, service::ServiceError, telemetry::chain};
+use crate::{
+    aggregate::{changes::unexplained::UnexplainedWrite, missing_events::MissingEvent},
+    db::StoreError,
+    service::ServiceError,
+    telemetry::chain,
+};
 
 pub(super) const SEED_VARIABLE: &str = "OUTBOX_EXPLORE_SEED";
 
@@ -66,6 +71,15 @@ pub(super) fn endless_chain(cause: &str) -> TestError {
 /// Reports changes of aggregates that no reader can learn of.
 pub(super) fn missing_events(changes: &[MissingEvent]) -> TestError {
     TestError::Other(anyhow!("a change needs an event in the same transaction:\n{}", list(changes)))
+}
+
+/// Reports writes that an audit trail would lack.
+pub(super) fn unexplained_writes(writes: &[UnexplainedWrite]) -> TestError {
+    TestError::Other(anyhow!(
+        "a write has stored no `Changed`; use the root's `insert`, `update`, `delete_by_id` or `save`, or wrap the \
+         test's own SQL in `arrange`:\n{}",
+        list(writes)
+    ))
 }
 
 /// Reports that the final checks cannot rebuild a projection, load an index or erase an aggregate.

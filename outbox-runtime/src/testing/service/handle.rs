@@ -83,6 +83,10 @@ use crate::{
 /// `DatabaseTransaction` cannot be observed, so another write of the same aggregate before the next `settle` can hide
 /// its missing event.
 ///
+/// For a root with `changes(…)`, `settle` also reads the table, and fails if a listed column was written without a
+/// [`Changed`](crate::aggregate::Changed). This finds SeaORM's own methods, plain SQL and cascades, unless the table has
+/// row-level security. Insert fixtures before the service starts, or in [`arrange`](Self::arrange).
+///
 /// # Transports
 ///
 /// A consumer of a [`DatabaseTransport`](crate::transport::DatabaseTransport) reads the real feed. All other transports
@@ -207,6 +211,31 @@ impl TestService {
     /// Fails like `advance`, and with [`TestError::Invalid`] if no timer is scheduled.
     pub async fn fire_next_timer(&self) -> Result<Transcript, TestError> {
         self.run(Goal::NextTimer).await
+    }
+
+    /// Runs `writes`, which may change the tables of roots with `changes(…)` [without an event](Self#changes-without-events).
+    ///
+    /// ```
+    /// use outbox_runtime::testing::TestService;
+    /// use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+    ///
+    /// async fn add_fixture(app: &TestService, db: &DatabaseConnection) -> anyhow::Result<()> {
+    ///     app.arrange(db.execute_unprepared("INSERT INTO tags (name) VALUES ('urgent')")).await??;
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TestError::Other`] without running `writes` if an earlier write has stored no change event.
+    #[doc(alias = "seed")]
+    pub async fn arrange<T>(&self, writes: impl Future<Output = T>) -> Result<T, TestError> {
+        self.engine.lock().await.check_tracked_rows().await?;
+        let output = writes.await;
+        let mut engine = self.engine.lock().await;
+        engine.forget_tracked_rows();
+        engine.check_tracked_rows().await?;
+        Ok(output)
     }
 
     /// Requires the consumer, projection, saga or timer `name` to have a problem at the end of the next call that

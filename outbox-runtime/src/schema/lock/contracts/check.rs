@@ -15,7 +15,7 @@ use super::{
 use crate::{
     event::{
         ANY_EVENT_TYPE, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Erased, EventDescriptor, Payload as _,
-        Reader, SKIPPED_EVENT, UNREADABLE_EVENT, UpcasterError, chain, emitted_structs,
+        Reader, SKIPPED_EVENT, UNREADABLE_EVENT, UpcasterError, chain, changes::CHANGED_EVENT, emitted_structs,
     },
     schema::lock::{
         additions::current_schema,
@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-const BUILT_IN: [&str; 4] = [ANY_EVENT_TYPE, Erased::TYPE, SKIPPED_EVENT, UNREADABLE_EVENT];
+const BUILT_IN: [&str; 5] = [ANY_EVENT_TYPE, CHANGED_EVENT, Erased::TYPE, SKIPPED_EVENT, UNREADABLE_EVENT];
 
 /// A consumer or projection.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 
-use crate::event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, stands_for_erasure};
+use crate::event::{ANY_EVENT_TYPE, Envelope, Erased, Payload as _, changes::CHANGED_EVENT, stands_for_erasure};
 
 /// The start of a consumer that processes every event.
 pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
@@ -16,9 +16,14 @@ pub(crate) const BEGINNING: DateTime<Utc> = DateTime::UNIX_EPOCH;
 /// Stands for every sequence name in [`Coverage::added_aggregates`].
 const ANY_AGGREGATE: &str = "*";
 
-/// Returns whether a handler for `handled` receives the events of `event_type`.
+/// Returns whether a handler for `handled` receives the events of `event_type`. Change events must be named.
 pub(crate) fn covers_type(handled: &str, event_type: &str) -> bool {
-    handled == ANY_EVENT_TYPE || handled == event_type
+    covering_types(event_type).any(|name| name == handled)
+}
+
+/// Returns each handled type that [covers](covers_type) `event_type`.
+pub(super) fn covering_types(event_type: &str) -> impl Iterator<Item = &str> {
+    std::iter::once(event_type).chain((event_type != CHANGED_EVENT).then_some(ANY_EVENT_TYPE))
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,11 +54,11 @@ impl Coverage {
     }
 
     pub(crate) fn handles(&self, event_type: &str) -> bool {
-        self.event_types.contains_key(event_type) || self.event_types.contains_key(ANY_EVENT_TYPE)
+        covering_types(event_type).any(|name| self.event_types.contains_key(name))
     }
 
     pub(crate) fn handles_since(&self, event_type: &str) -> Option<DateTime<Utc>> {
-        [event_type, ANY_EVENT_TYPE].into_iter().filter_map(|name| self.event_types.get(name)).min().copied()
+        covering_types(event_type).filter_map(|name| self.event_types.get(name)).min().copied()
     }
 
     /// Returns since when it has a handler for [`Erased`]. A handler of every type does not count, because it was

@@ -47,7 +47,7 @@ pub use self::{
 };
 use super::states::{FormerFeed, Input, Kind, MissingLog, Order, RebuildReason, WaitReason};
 use crate::{
-    event::{ANY_EVENT_TYPE, Envelope, UNREADABLE_EVENT},
+    event::{Envelope, UNREADABLE_EVENT},
     store::outbox::{route::Route, segments::Segment},
 };
 
@@ -331,7 +331,7 @@ impl Record {
     pub(crate) fn needs_handler(&self, event_type: &str) -> bool {
         let awaits_fill = |name: &str| self.is_index() && self.coverage.added_types().contains(name);
         let stored = self.coverage.event_types();
-        [event_type, ANY_EVENT_TYPE].into_iter().any(|name| stored.contains_key(name) && !awaits_fill(name))
+        coverage::covering_types(event_type).any(|name| stored.contains_key(name) && !awaits_fill(name))
     }
 
     /// Records the types that a release on the feed ignores. Call this after adding the ones that it handles.

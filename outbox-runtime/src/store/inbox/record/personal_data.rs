@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::coverage::Coverage;
-use crate::event::ANY_EVENT_TYPE;
+use super::coverage::{Coverage, covering_types};
+use crate::event::changes::CHANGED_EVENT;
 
 /// The declaration of one release, which replaces that of any other.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,6 @@ impl PersonalData {
     /// Returns whether a handler or an effect that is not exempt receives the events of this type.
     pub(super) fn may_store(&self, coverage: &Coverage, event_type: &str) -> bool {
         let is_stored = |name: &str| coverage.event_types().contains_key(name) && !self.exempt_types.contains(name);
-        self.stores_unlisted_types || is_stored(event_type) || is_stored(ANY_EVENT_TYPE)
+        (self.stores_unlisted_types && event_type != CHANGED_EVENT) || covering_types(event_type).any(is_stored)
     }
 }

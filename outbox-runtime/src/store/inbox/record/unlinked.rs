@@ -14,7 +14,11 @@ use chrono::{DateTime, TimeDelta, Utc};
 use serde::{Deserialize, Serialize};
 
 use super::coverage::{BEGINNING, Coverage};
-use crate::event::{AggregateDescriptor, Envelope, EventContext, EventDescriptor, is_shared_sequence};
+use crate::event::{
+    AggregateDescriptor, Envelope, EventContext, EventDescriptor,
+    changes::{CHANGED_EVENT, tracked_aggregates},
+    is_shared_sequence,
+};
 
 /// How long after the first event of a type a reader waits for a newer release.
 pub(crate) const MAX_WAIT: TimeDelta = TimeDelta::minutes(15);
@@ -74,7 +78,7 @@ impl UnlinkedTypes {
     pub(super) fn register(&mut self, coverage: &Coverage, dropped: &BTreeSet<String>, now: DateTime<Utc>) {
         self.since.get_or_insert(now);
         let linked = EventDescriptor::all().flat_map(|event| event.formerly.iter().copied().chain([event.event_type]));
-        for name in linked.filter(|name| !coverage.handles(name)) {
+        for name in linked.chain(links_changes().then_some(CHANGED_EVENT)).filter(|name| !coverage.handles(name)) {
             self.ignore(name);
         }
         for name in dropped {
@@ -94,7 +98,7 @@ impl UnlinkedTypes {
         let (name, time) = (event.event_type.as_str(), event.context.occurred_at);
         if self.since.is_none_or(|since| time < since)
             || self.ignored.contains(name)
-            || name.starts_with("outbox.")
+            || (name.starts_with("outbox.") && (name != CHANGED_EVENT || links_changes()))
             || !is_declared(&event.context)
             || EventDescriptor::find(name).is_some()
         {
@@ -135,6 +139,10 @@ impl UnlinkedTypes {
     pub(super) fn times_mut(&mut self) -> impl Iterator<Item = &mut DateTime<Utc>> {
         self.deadlines.values_mut().flat_map(|TypeWait { after, until, .. }| [after, until]).chain(&mut self.since)
     }
+}
+
+fn links_changes() -> bool {
+    tracked_aggregates().next().is_some()
 }
 
 /// Returns whether the program declares the event's aggregate, which a newer release may have renamed.
