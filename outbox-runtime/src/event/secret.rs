@@ -134,6 +134,16 @@ pub(crate) fn cleared(event: &Envelope) -> Cow<'_, Envelope> {
     event
 }
 
+/// Returns the event without its secrets, unless `event_types` lists it. A set that accepts any event may store it.
+pub(crate) fn unless_named(event: &Envelope, event_types: fn(&mut Vec<&'static str>)) -> Cow<'_, Envelope> {
+    if !is_secret(event) {
+        return Cow::Borrowed(event);
+    }
+    let mut types = Vec::new();
+    event_types(&mut types);
+    if types.contains(&event.event_type.as_str()) { Cow::Borrowed(event) } else { cleared(event) }
+}
+
 /// Like [`clear`], for a payload whose event's headers stay as they are.
 pub(crate) fn clear_payload(event_type: &str, version: u16, headers: &Headers, payload: &mut Value) {
     if has_secrets(event_type, version, headers) {

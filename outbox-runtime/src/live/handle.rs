@@ -13,11 +13,13 @@ use super::{
 };
 use crate::{
     aggregate::{Append, key},
-    event::{Envelope, EventSet, is_shared_sequence, names_of},
+    event::{
+        Envelope, EventSet,
+        changes::{CHANGED_EVENT, check_named},
+        is_shared_sequence, names_of,
+    },
     telemetry::chain,
 };
-
-const CHANGED_EVENT: &str = "outbox.changed";
 
 /// Creates streams of the events that any process commits. Cheap to clone.
 ///
@@ -106,6 +108,7 @@ impl Live {
 }
 
 fn decode<E: EventSet>(event: Arc<Envelope>) -> Decoded<E> {
+    check_named(&event, E::event_types)?;
     Ok((E::decode(&event)?, event))
 }
 

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     database_transport::tail::TailSink,
-    event::{Envelope, REPLAY_HEADER, UNREADABLE_EVENT, is_erasure},
+    event::{Envelope, REPLAY_HEADER, UNREADABLE_EVENT, is_erasure, secret},
 };
 
 /// A service's connection to the streams of one `Live`. Dropping it interrupts them.
@@ -32,6 +32,8 @@ fn admit(queues: &mut Queues, event: &Arc<Envelope>) {
         queues.invalidate(None);
     } else if is_erasure(event) {
         queues.invalidate(Some(&Topic::all_of(event)));
+    } else if secret::is_secret(event) {
+        queues.push(&Arc::new(secret::cleared(event).into_owned()));
     } else {
         queues.push(event);
     }

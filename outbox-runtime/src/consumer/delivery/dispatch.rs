@@ -37,7 +37,7 @@ use crate::{
     db::Tx,
     event::{
         DecodeError, Envelope, Erased, EventSet, ExternalStep, Payload as _, UNREADABLE_EVENT, changes::check_named,
-        is_erasure,
+        is_erasure, secret,
     },
     telemetry::{propagation::caused_by, span},
 };
@@ -415,7 +415,7 @@ impl Handlers {
         let Envelope { context, event_type, .. } = delivery.envelope();
         let span = span::handle(context, event_type, delivery.attempt(), delivery.consumer());
         let future = async {
-            let calls = self.give_up_calls(delivery.event())?;
+            let calls = self.give_up_calls(delivery.envelope())?;
             let next = Next::new(self.middleware.clone(), calls, delivery.clone(), EffectOutcomes::default(), tx);
             let interrupted = tx.discard_on_interrupt();
             let result = tx.enclosing().scope(next.run(tx)).await;
@@ -471,7 +471,7 @@ fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Pre
         check_named(event, E::event_types)?;
         // `collect` would add dozens of functions to the application for each handler.
         let mut calls = Vec::new();
-        for part in E::decode(event)? {
+        for part in E::decode(&secret::unless_named(event, E::event_types))? {
             calls.push(bind(part));
         }
         Ok(calls)
@@ -490,7 +490,7 @@ fn prepare_handler<E: EventSet + Send + 'static>(handler: impl Handler<E>) -> Pr
 fn prepare_together<E: EventSet, C>(bind: impl Fn(Vec<E>) -> C + Send + Sync + 'static) -> Prepare<C> {
     Box::new(move |event| {
         check_named(event, E::event_types)?;
-        let parts = E::decode(event)?;
+        let parts = E::decode(&secret::unless_named(event, E::event_types))?;
         Ok(if parts.is_empty() { Vec::new() } else { vec![bind(parts)] })
     })
 }

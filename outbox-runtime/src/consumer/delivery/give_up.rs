@@ -17,13 +17,12 @@ use super::{
 };
 use crate::{
     consumer::{
-        base::{
-            delivery::Delivery,
-            types::{AttemptError, AttemptInfo, Failure, Outcome, PriorAttempt},
-        },
+        base::types::{AttemptError, AttemptInfo, Failure, Outcome, PriorAttempt},
         instance::shared::Instance,
     },
     db::{Tx, without_deadlines},
+    event::secret,
+    store::inbox::secrets::clear_copies,
 };
 
 /// Records the event as given up after the failure in `prior`, and calls the handlers.
@@ -48,9 +47,12 @@ pub(super) fn run<'a>(
         if handlers.has_effects() {
             inbox.release_retry(prior).await?;
         }
+        if secret::is_secret(&ready.event) {
+            clear_copies(tx, &instance.name, ready.event.context.event_id).await?;
+        }
 
         let info = AttemptInfo::new(&ready.event, ready.attempt);
-        let delivery = Delivery::new(Arc::clone(&ready.event), Arc::clone(&instance.name), ready.attempt);
+        let delivery = instance.delivery(Arc::clone(&ready.event), ready.attempt);
         let watched = watchdog.watch(Some(info.event_id), without_deadlines(handlers.give_up(&delivery, tx)));
         let failure = match timeout(instance.config.handler_timeout, holding_connection(instance, watched)).await {
             Ok(Ok(())) => {

@@ -127,6 +127,24 @@ async fn skip_clears_the_parked_copy_its_errors_and_its_repair(db: TestDb) {
     assert_eq!((mail.sent().len(), db.rows("outbox_consumer_repairs").await), (0, 2));
 }
 
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn giving_up_clears_the_errors(db: TestDb) {
+    let (mail, seen) = (Mail::default(), Seen::default());
+    let own = seen.clone();
+    let give_up = async move |event: super::Invited, delivery: Delivery, _: &Tx| {
+        own.add(&event.url, &delivery);
+        Ok(())
+    };
+    let app = deploy(&db, [mail.consumer(&db, "mail").on_give_up(give_up)]).await.unwrap();
+    for (id, server) in [(1, Server::Refusing), (2, Server::Down)] {
+        mail.set(server);
+        invite(&db, id).await;
+        app.advance(DAY).await.unwrap();
+        assert_eq!(seen.take(), [(url(id), false)]);
+        assert_eq!(copies(&db).await, NOWHERE);
+    }
+}
+
 /// An event from SQL, or from a release without the declaration, has no header that names its secrets.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn events_from_before_the_declaration_are_cleared(db: TestDb) {

@@ -4,11 +4,12 @@ use anyhow::Result;
 use outbox_runtime::{
     consumer::{ExternalIndex, Index, IndexWrite},
     prelude::*,
+    testing::TestService,
 };
 use outbox_test_support::{
     TestDb,
     cli::outbox_ok,
-    test_service::{deploy, settle},
+    test_service::{deploy, service, settle},
 };
 use sea_orm::DatabaseConnection;
 
@@ -97,4 +98,30 @@ async fn history_and_reveal_show_the_empty_value(db: TestDb) {
     mail.set(Server::Refusing);
     deploy(&db, [mail.consumer(&db, "mail")]).await.unwrap().expect_problem("mail").settle().await.unwrap();
     assert_hidden(&["parked", "show", &id, "--consumer", "mail"]).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn handler_of_every_type_gets_the_empty_value_beside_one_that_names_it(db: TestDb) {
+    let mail = Mail::default();
+    let audit = async |event: Envelope, _: Delivery, _: &Tx| {
+        anyhow::ensure!(event.payload["url"] == "", "received the secret");
+        Ok(())
+    };
+    invite(&db, 1).await;
+    settle(&db, [mail.consumer(&db, "mail").on(audit)]).await.unwrap();
+    assert_eq!(mail.sent(), [super::url(1)]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn live_stream_gets_the_empty_value(db: TestDb) {
+    let live = Live::new();
+    let app = TestService::new(service(&db).live(&live)).await.unwrap();
+    let mut stream = live.watch::<Invited>();
+    assert!(matches!(stream.next().await, Some(Watched::Resync)));
+    invite(&db, 1).await;
+    app.settle().await.unwrap();
+    let Some(Watched::Event(event, delivery)) = stream.next().await else { panic!("expected an event") };
+    assert_eq!((event.url.as_str(), delivery.is_secret_cleared()), ("", true));
+    assert_eq!(delivery.envelope().payload["url"], "");
+    assert_eq!(copies(&db).await, ONLY_IN_LOG);
 }
