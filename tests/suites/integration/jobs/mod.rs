@@ -212,20 +212,17 @@ async fn failed_run_is_retried_until_the_next_one_and_delays_no_other_job(db: Te
 }
 
 #[databases(sqlite)]
-async fn exploration_repeats_a_run(db: TestDb) {
-    let most = watch::Sender::new(0);
+async fn faults_of_an_exploration_neither_lose_nor_repeat_a_run(db: TestDb) {
     explore(async || {
         let (db, runs) = (TestDb::new(db.kind).await, Runs::default());
         let app = TestService::new(runs.add_to(service(&db), "sweep", every(HOUR))).await?;
         app.advance(HOUR).await?;
-        ensure!(runs.count() > 0, "the job has not run");
-        most.send_modify(|most| *most = runs.count().max(*most));
+        assert_eq!(runs.count(), 1);
         Ok(db)
     })
     .seeds(5)
     .await
     .unwrap();
-    assert_eq!(*most.borrow(), 2);
 }
 
 #[databases(sqlite)]
