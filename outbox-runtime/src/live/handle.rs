@@ -29,6 +29,8 @@ use crate::{
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::prelude::*;
+///
 /// async fn follow(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {
 ///     let live = Live::new();
 ///     let service = Service::builder(db).live(&live).start().await?;

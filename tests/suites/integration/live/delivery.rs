@@ -16,6 +16,7 @@ use outbox_test_support::{
     fixtures::tally::{Raised, Tally, TallyEvent},
     wait::within,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::replica::{Replica, next, opened, raise, take};
 
@@ -29,22 +30,30 @@ async fn every_replica_sees_every_event_in_one_order(db: TestDb) {
     let replicas = [with_consumer(&db).await, with_consumer(&db).await];
     let (mut first, mut second) = (replicas[0].watch::<TallyEvent>().await, replicas[1].watch::<TallyEvent>().await);
 
-    // On SQLite, this transaction would block the other writers.
-    let late = if db.kind == Kind::Sqlite { None } else { Some(db.begin().await) };
-    if let Some(tx) = &late {
-        Tally::append(tx, 4, Raised { by: 1, total: 1 }).await.unwrap();
-    }
-    join_all([1, 2, 3].map(async |id| {
-        for _ in 0..10 {
-            raise(&db.conn, id).await;
+    // One writer appends first and commits last, except on SQLite, where it would block the others.
+    let (has_appended, may_commit) = (CancellationToken::new(), CancellationToken::new());
+    let late = transact(&db.conn, async |tx: &Tx| {
+        Tally::append(tx, 4, Raised { by: 1, total: 1 }).await?;
+        has_appended.cancel();
+        if db.kind != Kind::Sqlite {
+            may_commit.cancelled().await;
         }
-    }))
-    .await;
-    let mut seen = take(&mut first, 30).await;
-    match late {
-        Some(tx) => tx.commit().await.unwrap(),
-        None => raise(&db.conn, 4).await,
-    }
+        Ok::<_, Failed>(())
+    });
+    let others = async {
+        has_appended.cancelled().await;
+        join_all([1, 2, 3].map(async |id| {
+            for _ in 0..10 {
+                raise(&db.conn, id).await;
+            }
+        }))
+        .await;
+        let seen = take(&mut first, 30).await;
+        may_commit.cancel();
+        seen
+    };
+    let (late, mut seen) = tokio::join!(late, others);
+    late.unwrap();
     let schedule = async |tx: &Tx| {
         Ok::<_, Failed>(Tally::schedule_timer_for(tx, 5, "raise", Utc::now(), Raised { by: 1, total: 1 }).await?)
     };
@@ -89,9 +98,11 @@ async fn rollbacks_replays_and_rebuilds_do_not_appear(db: TestDb) {
     assert_eq!(next(&mut stream).await, "1/1");
     until_applied(&db, "totals", 1).await;
 
-    let tx = db.begin().await;
-    Tally::append(&tx, 2, Raised { by: 1, total: 1 }).await.unwrap();
-    tx.rollback().await.unwrap();
+    let rolled_back = transact(&db.conn, async |tx: &Tx| {
+        Tally::append(tx, 2, Raised { by: 1, total: 1 }).await.unwrap();
+        Err::<(), _>(anyhow::anyhow!("declined"))
+    });
+    rolled_back.await.unwrap_err();
     within(Replay::publish(db.conn.clone(), Selection::all(), new_transport(&db)).run()).await.unwrap();
     assert_eq!(db.rows("outbox_feed WHERE headers IS NOT NULL").await, 1);
     within(Rebuild::new("totals").run(&db.conn, AUDIT)).await.unwrap();

@@ -8,9 +8,9 @@ use outbox_test_support::{
     fixtures::tally::{Tally, TallyEvent},
 };
 
-use super::replica::{Replica, next, opened, raise};
+use super::replica::{Replica, next, opened, raise, save};
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "live_note.written", version = 1)]
 pub struct Written {
     text: String,
@@ -20,9 +20,7 @@ pub struct Written {
 pub struct Note;
 
 async fn write(db: &TestDb, id: i64, bytes: usize) {
-    let tx = db.begin().await;
-    Note::append(&tx, id, Written { text: "x".repeat(bytes) }).await.unwrap();
-    tx.commit().await.unwrap();
+    save::<Note, _>(db, id, Written { text: "x".repeat(bytes) }).await;
 }
 
 /// Returns whether a statement reads the events of a page.
@@ -65,6 +63,8 @@ async fn ten_thousand_streams_send_as_many_statements_as_one(db: TestDb) {
 async fn service_without_streams_reads_no_events(db: TestDb) {
     let (pool, statements) = db.connect_recording().await;
     let replica = Replica::of(Service::builder(pool)).await;
+    // The startup checks name every table.
+    statements.try_iter().for_each(drop);
     raise(&db.conn, 1).await;
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     replica.service.stop().await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{live::LiveStream, prelude::*};
 use outbox_test_support::{
-    Kind, TestDb,
+    Failed, Kind, TestDb,
     database_server::DatabaseServer,
     database_transport::publish_to_feed,
     fixtures::tally::{Raised, Tally, TallyEvent},
@@ -117,9 +117,8 @@ async fn event_that_cleanup_has_deleted_resyncs(db: TestDb) {
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn replica_skips_a_backfill_instead_of_catching_up(db: TestDb) {
     assert_resync_after(&db, async {
-        let tx = db.begin().await;
-        Tally::append_all(&tx, (1..=9_000_i64).map(|id| (id, Raised { by: 1, total: 1 }))).await.unwrap();
-        tx.commit().await.unwrap();
+        let events: Vec<_> = (1..=9_000_i64).map(|id| (id, Raised { by: 1, total: 1 })).collect();
+        transact(&db.conn, async move |tx: &Tx| Ok::<_, Failed>(Tally::append_all(tx, events).await?)).await.unwrap();
         publish_to_feed(&db).await;
     })
     .await;

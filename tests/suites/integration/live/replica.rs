@@ -1,7 +1,7 @@
 //! A service with live streams, and functions that save events and read streams.
 
 use futures_util::future::BoxFuture;
-use outbox_runtime::{ServiceBuilder, live::LiveStream, prelude::*};
+use outbox_runtime::{ServiceBuilder, event::EventOf, live::LiveStream, prelude::*};
 use outbox_test_support::{
     Failed, TestDb,
     fixtures::tally::{Raised, Tally},
@@ -40,6 +40,10 @@ pub(super) fn raise(db: &DatabaseConnection, id: i64) -> BoxFuture<'_, ()> {
         let append = async |tx: &Tx| Ok::<_, Failed>(Tally::append(tx, id, Raised { by: 1, total: 1 }).await?);
         transact(db, append).await.unwrap();
     })
+}
+
+pub(super) async fn save<A: Append<Key = i64>, E: EventOf<A> + Clone>(db: &TestDb, id: i64, event: E) {
+    transact(&db.conn, async move |tx: &Tx| Ok::<_, Failed>(A::append(tx, id, event).await?)).await.unwrap();
 }
 
 /// Describes the next item. An event is described by its aggregate's ID and its sequence number, as in `7/1`.

@@ -14,16 +14,16 @@ use outbox_test_support::{
 };
 use serde_json::json;
 
-use super::replica::{Replica, next, opened, raise, take};
+use super::replica::{Replica, next, opened, raise, save, take};
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "live_seat.taken", version = 1)]
 pub struct SeatTaken {}
 
 #[aggregate(name = "live_seat", key = i64, events(SeatTaken), tenant)]
 pub struct Seat;
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "live_price.set", version = 1)]
 pub struct PriceSet {}
 
@@ -35,12 +35,6 @@ pub struct Fee;
 
 #[aggregate(name = "live_tax", key = i64, sequence = "live_rates", events(PriceSet), tenant = false)]
 pub struct Tax;
-
-async fn save<A: Append<Key = i64>, E: outbox_runtime::event::EventOf<A>>(db: &TestDb, id: i64, event: E) {
-    let tx = db.begin().await;
-    A::append(&tx, id, event).await.unwrap();
-    tx.commit().await.unwrap();
-}
 
 async fn next_event<E>(stream: &mut LiveStream<E>) -> (E, Delivery) {
     let Some(Watched::Event(event, delivery)) = within(stream.next()).await else { panic!("expected an event") };
@@ -139,8 +133,6 @@ async fn unknown_versions_resync_at_most_once_a_second(db: TestDb) {
         let mut newer = envelope("1", sequence);
         newer.schema_version = 2;
         append(&db.conn, &newer).await.unwrap();
-        // A save wakes the reader.
-        save::<Price, _>(&db, 1, PriceSet {}).await;
         assert_eq!(next(&mut stream).await, "resync");
         assert_eq!(next(&mut undecoded).await, format!("1/{sequence}"));
     }
