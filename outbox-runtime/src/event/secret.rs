@@ -20,6 +20,7 @@ use super::{
     descriptor::EventDescriptor,
     envelope::{Envelope, Headers, SKIPPED_EVENT},
     erase::clear_field,
+    stored_error::StoredError,
     validate::PayloadError,
 };
 
@@ -142,6 +143,14 @@ pub(crate) fn unless_named(event: &Envelope, event_types: fn(&mut Vec<&'static s
     let mut types = Vec::new();
     event_types(&mut types);
     if types.contains(&event.event_type.as_str()) { Cow::Borrowed(event) } else { cleared(event) }
+}
+
+/// Masks the event's secrets where an error of its handlers quotes them exactly.
+pub(crate) fn mask(event: &Envelope, error: StoredError) -> StoredError {
+    let Cow::Owned(cleared) = cleared(event) else { return error };
+    let fields = event.payload.as_object().into_iter().flatten();
+    let secrets = fields.filter(|(name, value)| cleared.payload.get(name) != Some(value));
+    secrets.filter_map(|(_, value)| value.as_str().filter(|text| !text.is_empty())).fold(error, StoredError::masking)
 }
 
 /// Like [`clear`], for a payload whose event's headers stay as they are.

@@ -108,6 +108,13 @@ impl StoredError {
         Self { safe: safe.chars().map(replace).take(MAX_SAFE_CHARS).collect(), ..self }
     }
 
+    /// Replaces each exact quotation of `value`.
+    pub(crate) fn masking(self, value: &str) -> Self {
+        let Self { safe, text, .. } = Self::without_kind(&self.text.replace(value, "[secret]"))
+            .with_safe_text(&self.safe.replace(value, "[secret]"));
+        Self { safe, text, ..self }
+    }
+
     /// Parses the result of [`encode`](Self::encode). Any other value has no kind.
     pub(crate) fn decode(stored: &str) -> Self {
         let Some((header, text)) = stored.strip_prefix(Self::PREFIX).and_then(|rest| rest.split_once("] ")) else {

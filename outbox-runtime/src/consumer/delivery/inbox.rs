@@ -320,7 +320,9 @@ impl<'a> InboxTx<'a> {
         let ParkedRetry { ready, info, previous_reason, circumstances, .. } = retry;
         let info = AttemptInfo::new(&ready.event, info.attempt);
         let mut state = park_state_after(failure, info.attempt, circumstances, &self.instance.config);
-        state.error = describe_halt(self.instance, &ready.event, failure).or(state.error);
+        state.error = describe_halt(self.instance, &ready.event, failure)
+            .or(state.error)
+            .map(|error| secret::mask(&ready.event, error));
         Box::pin(async move {
             self.store.parked.update(self.tx, info.event_id, &state).await?;
             self.record_attempt(&ready, failure).await?;
@@ -644,7 +646,9 @@ impl<'a> InboxTx<'a> {
         if self.may_give_up && state.reason == ParkReason::Quarantined {
             return Ok(Plan::GiveUp(ready));
         }
-        state.error = describe_halt(self.instance, &ready.event, &failed.failure).or(state.error);
+        state.error = describe_halt(self.instance, &ready.event, &failed.failure)
+            .or(state.error)
+            .map(|error| secret::mask(&ready.event, error));
         let outcome = self.park(&ready.event, state).await?;
         self.record_attempt(&ready, &failed.failure).await?;
         Ok(Plan::Commit(outcome))
@@ -659,7 +663,8 @@ impl<'a> InboxTx<'a> {
         if self.instance.is_supersedable(&ready.event) {
             self.store.occurrences.mark_failing(self.tx, &ready.event.context).await?;
         }
-        self.store.attempts.record(self.tx, &ready.event, ready.attempt, &failure.describe()).await
+        let error = secret::mask(&ready.event, failure.describe());
+        self.store.attempts.record(self.tx, &ready.event, ready.attempt, &error).await
     }
 
     async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, StoreError> {

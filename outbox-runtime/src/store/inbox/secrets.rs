@@ -1,6 +1,6 @@
 //! Clears what a consumer has stored about an event with [secrets](crate::event::secret), once it has finished with it.
 //!
-//! An error or a response may quote a secret in any encoding, so neither is searched. Both are cleared as a whole.
+//! An error or a response may quote a secret in any encoding, so both are cleared as a whole.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 use uuid::Uuid;
@@ -15,7 +15,9 @@ use crate::{
 pub(crate) async fn clear_copies(tx: &impl ConnectionTrait, consumer: &str, event_id: Uuid) -> Result<(), DbErr> {
     const EVENT: &str = "WHERE consumer_name = $1 AND event_id = $2";
     let scope = ConsumerScope::new(tx, consumer).map_err(|error| DbErr::Custom(error.to_string()))?;
-    for change in ["attempts SET error = $3", "effects SET response = NULL, last_error = $3"] {
+    for change in
+        ["parked SET last_error = $3", "attempts SET error = $3", "effects SET response = NULL, last_error = $3"]
+    {
         let sql = format!("UPDATE outbox_consumer_{change} {EVENT}");
         tx.execute_raw(scope.event_statement(sql, event_id, [ERASED_TEXT.into()])).await?;
     }

@@ -78,9 +78,11 @@ enum Server {
     Up,
     Down,
     Refusing,
+    /// Refuses too, but quotes the whole link.
+    Echoing,
 }
 
-/// A mail server whose replies and errors quote the link.
+/// A mail server whose replies and errors quote the token.
 #[derive(Clone, Debug, Default)]
 struct Mail(Arc<Mutex<(Server, Vec<String>)>>);
 
@@ -97,8 +99,9 @@ impl Mail {
         let (server, sent) = &mut *self.0.lock().unwrap();
         match server {
             Server::Up => sent.push(url.to_owned()),
-            Server::Down => anyhow::bail!("cannot send {url} now"),
-            Server::Refusing => return Err(permanent(anyhow::anyhow!("will never send {url}"))),
+            Server::Down => anyhow::bail!("cannot send {TOKEN} now"),
+            Server::Refusing => return Err(permanent(anyhow::anyhow!("will never send {TOKEN}"))),
+            Server::Echoing => return Err(permanent(anyhow::anyhow!("will never send {url}"))),
         }
         Ok(format!("queued {url}"))
     }

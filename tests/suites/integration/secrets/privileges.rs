@@ -3,6 +3,7 @@
 #[expect(dead_code, reason = "the tests of the other roles use the rest")]
 #[path = "../admin/roles/fixture.rs"]
 mod fixture;
+#[expect(dead_code, reason = "the tests of the other roles use the rest")]
 #[path = "../admin/roles/grants.rs"]
 mod grants;
 

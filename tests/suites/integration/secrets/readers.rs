@@ -45,7 +45,8 @@ impl ExternalIndex for Seen {
 fn projection(db: &TestDb, seen: &Seen, version: u32) -> ConsumerBuilder {
     let seen = seen.clone();
     let projection = Projection::builder(db.conn.clone(), "list").outbox(db.conn.clone()).version(version);
-    let projection = projection.stores_no_personal_data().unmanaged_tables().reset(async |_: &Tx| Ok(()));
+    let projection =
+        projection.stores_no_personal_data().unmanaged_tables().allow_incomplete_rebuild().reset(async |_: &Tx| Ok(()));
     let handler = async move |event: Invited, delivery: Delivery, _: &Tx| {
         seen.add(&event.url, &delivery);
         Ok(())
@@ -95,7 +96,7 @@ async fn history_and_reveal_show_the_empty_value(db: TestDb) {
     assert_eq!(copies(&db).await, ONLY_IN_LOG);
 
     let mail = Mail::default();
-    mail.set(Server::Refusing);
+    mail.set(Server::Echoing);
     deploy(&db, [mail.consumer(&db, "mail")]).await.unwrap().expect_problem("mail").settle().await.unwrap();
     assert_hidden(&["parked", "show", &id, "--consumer", "mail"]).await;
 }
