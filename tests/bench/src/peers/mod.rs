@@ -54,6 +54,8 @@ enum PeerCase {
     SlowHandler,
     /// Measures the time from the start of a save to the handler's insert, in an idle process.
     Latency,
+    /// Measures the time from a commit to a live stream, in one process and in two.
+    Live,
     /// Compares a save, a modify, a drain and a pipeline with a handwritten outbox, using default settings.
     Handwritten,
 }
@@ -183,9 +185,31 @@ impl PeerCase {
                 let comparison = Comparison::new("median idle latency from save to handler".to_owned(), settings);
                 vec![comparison.against(Contender::Obix, Goal::AtMost(2.5))]
             }
+            Self::Live => live_comparisons(events, &base),
             Self::Handwritten => handwritten_comparisons(arguments, &base),
         }
     }
+}
+
+/// Returns the workloads that are compared with obix's live stream, which always listens. They have no bounds.
+fn live_comparisons(events: u32, base: &Settings) -> Vec<Comparison> {
+    let compare = |name: &str, workload: Workload| {
+        let settings = Settings { workload, writers: 8, consumers: 0, ..base.clone() };
+        let name = format!("median delay from commit to live stream, {name}");
+        Comparison::new(name, settings).against(Contender::Obix, Goal::ReportOnly)
+    };
+    let busy =
+        |is_remote, listens| Workload::Live { events: events.div_ceil(64), pause_millis: 15, is_remote, listens };
+    let idle =
+        |listens| Workload::Live { events: events.div_ceil(1_280), pause_millis: 1_500, is_remote: true, listens };
+    vec![
+        compare("one process", busy(false, false)),
+        compare("one process, with `listen`", busy(false, true)),
+        compare("two processes", busy(true, false)),
+        compare("two processes, with `listen`", busy(true, true)),
+        compare("two idle processes", idle(false)),
+        compare("two idle processes, with `listen`", idle(true)),
+    ]
 }
 
 /// Returns the workloads that are compared with the handwritten outbox. They have no bounds.
@@ -281,7 +305,7 @@ impl Comparison {
         let unit = match self.settings.workload {
             Workload::Save { .. } | Workload::Modify { .. } => "saves/s",
             Workload::Drain { .. } | Workload::Pipeline { .. } => "events/s",
-            Workload::Latency { .. } => "µs",
+            Workload::Latency { .. } | Workload::Live { .. } => "µs",
         };
         let (suffix, baselines) = if ours == Contender::Ours {
             ("", &self.baselines)

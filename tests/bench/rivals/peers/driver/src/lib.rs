@@ -1,15 +1,23 @@
 //! The workloads of the `peers` suite. Each contender is a program that implements [`Contender`] and calls [`main`].
 
 mod handler;
+mod live;
 mod protocol;
 mod workloads;
 
 use anyhow::{Result, bail};
+pub use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::LevelFilter;
 use uuid::Uuid;
 
-pub use self::{handler::Handler, protocol::Settings};
+pub use self::{
+    handler::Handler,
+    protocol::{Settings, Workload},
+};
+
+/// A live stream, which has an item for each event.
+pub type Events = futures_util::stream::BoxStream<'static, Result<()>>;
 
 /// Number of transactions that a consumer may run concurrently. This is the default of `outbox-runtime`.
 pub const CONCURRENCY: u32 = 16;
@@ -88,6 +96,11 @@ pub trait Contender: Sized + Send + Sync + 'static {
         bail!("this contender has no consumers")
     }
 
+    /// Connects, and opens a live stream of the events that any process saves from now on.
+    async fn watch(_: &Settings) -> Result<(Self, Events)> {
+        bail!("this contender has no live streams")
+    }
+
     /// Commits a change and its event in one transaction.
     fn save(&self, change: Change) -> impl Future<Output = Result<()>> + Send;
 
@@ -115,7 +128,9 @@ pub fn main<C: Contender>() -> Result<()> {
     // The libraries retry failed operations, and report them only in the log.
     tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(std::io::stderr).init();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [command, settings] = arguments.as_slice() else { bail!("expected `prepare` or `run`, and the settings") };
+    let [command, settings] = arguments.as_slice() else {
+        bail!("expected `prepare`, `run` or `watch`, and the settings")
+    };
     let settings: Settings = serde_json::from_str(settings)?;
     let runtime = tokio::runtime::Runtime::new()?;
     match command.as_str() {
@@ -124,6 +139,7 @@ pub fn main<C: Contender>() -> Result<()> {
             let outcome = runtime.block_on(Box::pin(workloads::run::<C>(&settings)))?;
             println!("{}", serde_json::to_string(&outcome)?);
         }
+        "watch" => runtime.block_on(Box::pin(live::watch::<C>(&settings)))?,
         _ => bail!("unknown command `{command}`"),
     }
     Ok(())

@@ -37,6 +37,10 @@ pub enum Workload {
     Pipeline { events: u32, aggregates: u32 },
     /// Measures the median time from the start of a save to the end of the handler's insert, in microseconds.
     Latency { events: u32 },
+    /// Measures the median time from the end of a save to its event in a live stream, in microseconds. At least
+    /// `pause_millis` precede each save. With `is_remote`, the stream is in a second process, `PROGRAM watch SETTINGS`.
+    /// `listens` enables the notifications of `outbox-runtime`.
+    Live { events: u32, pause_millis: u64, is_remote: bool, listens: bool },
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

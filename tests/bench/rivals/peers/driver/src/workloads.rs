@@ -31,6 +31,9 @@ pub(crate) async fn prepare<C: Contender>(settings: &Settings) -> Result<()> {
 }
 
 pub(crate) async fn run<C: Contender>(settings: &Settings) -> Result<Outcome> {
+    if let Workload::Live { .. } = settings.workload {
+        return crate::live::run::<C>(settings).await;
+    }
     let started = Instant::now();
     let contender = if settings.consumers == 0 { C::open(settings).await? } else { C::start(settings).await? };
     let contender = Arc::new(contender);
@@ -59,6 +62,7 @@ pub(crate) async fn run<C: Contender>(settings: &Settings) -> Result<Outcome> {
             Outcome { value: rate(events, started), events: warm_up + events }
         }
         Workload::Latency { events } => Outcome { value: median_latency(&*contender, events).await?, events },
+        Workload::Live { .. } => unreachable!("handled above"),
     };
     Arc::into_inner(contender).context("a writer is still running")?.stop().await?;
     Ok(outcome)

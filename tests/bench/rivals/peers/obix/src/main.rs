@@ -1,13 +1,13 @@
 //! `obix` with singleton subscribers, which `consume` single events or `collect` batches.
 #![recursion_limit = "256"]
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use job::{JobSvcConfig, JobType, Jobs};
 use obix::{
     EventCtx, EventDelivery, FlushOp, Handled, InsertOrder, MailboxConfig, Outbox, OutboxEventJobConfig,
     SingletonSubscriber, prelude::es_entity::AtomicOperation as _,
 };
-use peer_driver::{Change, Contender, Event, Handler, Settings};
+use peer_driver::{Change, Contender, Event, Events, Handler, Settings, StreamExt as _};
 use sqlx::{PgConnection, PgPool, postgres::PgPoolOptions};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -44,6 +44,12 @@ impl Contender for Obix {
         }
         jobs.start_poll().await?;
         Ok(Self { pool, outbox, jobs: Some(jobs) })
+    }
+
+    async fn watch(settings: &Settings) -> Result<(Self, Events)> {
+        let obix = Self::open(settings).await?;
+        let events = obix.outbox.listen_persisted(None).map(|item| item.map(drop).map_err(|error| anyhow!("{error}")));
+        Ok((obix, events.boxed()))
     }
 
     async fn save(&self, change: Change) -> Result<()> {

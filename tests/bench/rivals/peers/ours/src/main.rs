@@ -2,14 +2,16 @@
 
 mod order;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use outbox_runtime::{
-    Delivery, Service, Tx,
+    Delivery, Live, Service, Tx,
     aggregate::{Append as _, SaveError},
     consumer::{ConsumerBuilder, ConsumerState, kind::HasHandlers},
+    live::Watched,
     transact,
+    transport::DatabaseTransport,
 };
-use peer_driver::{Change, Contender, Handler, Settings};
+use peer_driver::{Change, Contender, Events, Handler, Settings, StreamExt as _, Workload};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Statement, Value};
 
 use self::order::{Changed, Order};
@@ -59,6 +61,23 @@ impl Contender for Ours {
             status.wait_for(|status| status.state() == ConsumerState::Running).await?;
         }
         Ok(Self { service: Some(service), ..ours })
+    }
+
+    async fn watch(settings: &Settings) -> Result<(Self, Events)> {
+        let db = Self::open(settings).await?.db;
+        let live = Live::new();
+        let mut builder = Service::builder(db.clone()).live(&live);
+        if let Workload::Live { listens: true, .. } = settings.workload {
+            builder = builder.transport(DatabaseTransport::new(db.clone()).listen(true)).add_notifier(db.clone());
+        }
+        let service = builder.start().await?;
+        let mut stream = live.watch::<Changed>();
+        ensure!(matches!(stream.next().await, Some(Watched::Resync)), "the stream did not start");
+        let events = stream.map(|item| match item {
+            Watched::Event(..) => Ok(()),
+            _ => bail!("the stream has missed events"),
+        });
+        Ok((Self { db, service: Some(service) }, events.boxed()))
     }
 
     async fn save(&self, change: Change) -> Result<()> {
