@@ -46,6 +46,7 @@ pub(super) struct EarlierWrites {
 }
 
 /// The row and children that one save or delete writes.
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub(super) struct Change {
     table: &'static Table,
     writer: RowWriter<'static>,

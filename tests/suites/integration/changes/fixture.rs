@@ -1,7 +1,7 @@
 //! The aggregates of these tests.
 
 use outbox_runtime::prelude::*;
-use outbox_test_support::TestDb;
+use outbox_test_support::{TestDb, log::Logged};
 use sea_orm::Set;
 use serde_json::{Value, json};
 
@@ -158,7 +158,7 @@ pub fn new_page(id: i64, title: &str) -> Page {
 /// Returns the change events in the log, ordered by aggregate and sequence.
 pub async fn changes(db: &TestDb) -> Vec<Changed> {
     let log = db.log().await;
-    log.iter().filter(|event| event.event_type == Changed::TYPE).flat_map(|event| event.decode::<Changed>()).collect()
+    log.iter().filter(|event| event.event_type == Changed::TYPE).flat_map(Logged::decode::<Changed>).collect()
 }
 
 /// Returns the columns of each change event, which also show its kind.

@@ -28,6 +28,7 @@ impl EventSet for Forwarded {
 }
 
 #[derive(Debug, EventSet)]
+#[expect(dead_code, reason = "its handler ignores the event")]
 enum Audited {
     Changed(Changed),
 }
@@ -57,7 +58,7 @@ async fn run(db: &TestDb, service: ServiceBuilder, name: &str) -> Transcript {
 }
 
 fn verify(db: &TestDb, consumer: &str) -> Verify {
-    Verify::new(db.conn.clone(), consumer).wait(Duration::ZERO).assume_drained()
+    Verify::new(db.conn.clone(), consumer).outbox(db.conn.clone()).wait(Duration::ZERO).assume_drained()
 }
 
 #[databases(sqlite, postgres, mariadb)]

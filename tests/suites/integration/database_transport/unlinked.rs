@@ -128,6 +128,20 @@ async fn consumer_applies_an_event_that_precedes_its_release(db: TestDb) {
     assert_eq!(warnings(&db).await, [""; 0]);
 }
 
+/// No aggregate of this program has `changes(…)`.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_waits_at_a_change_event_that_its_program_does_not_declare(db: TestDb) {
+    prepare(&db).await;
+    let service = release(&db, old(consumer(&db))).await;
+    assert_eq!(db.count("SELECT count(*) FROM outbox_local_types WHERE event_type = 'outbox.changed'").await, 0);
+    let mut tally = Tally::open(1, 100);
+    emit(&db, &mut tally, Changed::TYPE, 0).await;
+    emit(&db, &mut tally, "tally.raised", 0).await;
+    assert_problem(service.settle().await, "totals", ProblemKind::Parked, "does not link the event type");
+    service.advance(PAST_DEADLINE).await.unwrap();
+    assert_passed(&db).await;
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn projection_keeps_waiting_through_a_rebuild_until_its_version_is_raised(db: TestDb) {
     prepare(&db).await;

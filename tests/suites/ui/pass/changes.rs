@@ -35,6 +35,7 @@ pub async fn replace(db: &DatabaseConnection, row: label::ActiveModel) -> Result
 }
 
 #[aggregate(name = "sticker", changes(mask(api_key)))]
+#[derive(Debug)]
 pub struct Sticker {
     row: label::Model,
 }
@@ -46,6 +47,7 @@ impl Sticker {
 }
 
 #[aggregate(name = "stamp")]
+#[derive(Debug)]
 pub struct Stamp {
     row: label::Model,
 }
