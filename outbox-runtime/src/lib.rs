@@ -18,6 +18,7 @@
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
 //! | `relay` | Publishing to a broker (`relay`), and replays (`replay`). Has no effect without a database feature |
 //! | `sagas` | Workflows with compensation (`saga` and `admin::sagas`) |
+//! | `cron` | Cron expressions and time zones for jobs (`job::cron`) |
 //! | `transport` | `Publisher` and `Source` without a database, for a crate that implements an adapter |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
