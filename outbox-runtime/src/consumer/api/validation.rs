@@ -74,7 +74,9 @@ fn validate_give_up(config: &Config, handlers: &Handlers) -> Result<(), Consumer
     }
     let types = handlers.give_up_types();
     // A manual `EventSet` may list no types.
-    let accepts = |name: &&str| types.is_empty() || types.contains(&ANY_EVENT_TYPE) || types.contains(name);
+    let accepts = |name: &&str| {
+        types.contains(name) || (*name != CHANGED_EVENT && (types.is_empty() || types.contains(&ANY_EVENT_TYPE)))
+    };
     if let Some(name) = config.sagas().iter().flat_map(|saga| saga.event_types()).find(accepts) {
         return refuse(&format!(
             "`on_give_up` accepts `{name}`, which a saga reads and would never receive; use separate consumers"

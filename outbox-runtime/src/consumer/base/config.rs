@@ -15,7 +15,9 @@ use crate::{
         ANY_EVENT_TYPE, AggregateDescriptor, Envelope, Erased, EventContext, EventDescriptor, FOREIGN_PRODUCER,
         MISSED_HEADER, Payload as _, TENANT_HEADER,
         changes::{CHANGED_EVENT, CHANGED_VERSION, tracked_aggregates},
-        emitters, secret,
+        emitters,
+        job::JOB_AGGREGATE,
+        secret,
     },
     store::inbox::{
         record::{PersonalData, Record, covers_type},
@@ -417,6 +419,10 @@ impl Config {
     /// Returns the number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy
     /// aggregate from delaying the others, and lets the next batches fill while others run.
     pub(crate) fn read_ahead(&self) -> usize {
+        if self.aggregates.as_ref().is_some_and(|names| names.contains(JOB_AGGREGATE)) {
+            // The occurrences of a job queue up during a run, which may take many of its periods.
+            return 1 << 17;
+        }
         if self.max_batch_size() > 1 { 4 * MAX_BATCH_SIZE } else { 256 }
     }
 

@@ -57,7 +57,8 @@ pub(super) fn run<'a>(
         let failure = match timeout(instance.config.handler_timeout, holding_connection(instance, watched)).await {
             Ok(Ok(())) => {
                 let continuity = ready.continuity(instance);
-                return Ok(Outcome::GivenUp { info, more_due, continuity, error: failed.failure.describe() });
+                let error = secret::mask(&ready.event, failed.failure.describe());
+                return Ok(Outcome::GivenUp { info, more_due, continuity, error });
             }
             Ok(Err(failure)) => with_pool_hint(instance, failure),
             Err(_) => timed_out(instance, &info, Some(tx)).await,

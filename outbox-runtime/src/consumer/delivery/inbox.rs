@@ -183,7 +183,7 @@ impl<'a> InboxTx<'a> {
                 WorkItem::Delivery(event) | WorkItem::Postponed(event) => Some(&**event),
                 WorkItem::Parked(_) => prior.failed().and_then(|failed| failed.info.event()),
             };
-            if let Some(event) = event.filter(|event| self.instance.is_supersedable(event)) {
+            if let Some(event) = event.filter(|event| self.instance.outdates_others(event)) {
                 self.store.occurrences.make_outdated_due(self.tx, &event.context).await?;
             }
             Ok(plan)
@@ -611,7 +611,7 @@ impl<'a> InboxTx<'a> {
                 && !needs_evidence
                 && previous <= event.context.aggregate_sequence
                 && !stands_for_erasure(event)
-                && !instance.is_supersedable(event)
+                && !instance.outdates_others(event)
                 && !instance.is_for_another(event)
                 && arrival::decide(&self.arrival(event, position, head)) == DeliveryDecision::Blocked;
             if !is_plain

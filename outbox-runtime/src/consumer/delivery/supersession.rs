@@ -14,13 +14,15 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::{
     consumer::{
         base::types::{AttemptError, key_of},
         instance::{retry::Setback, shared::Instance},
     },
     db::Tx,
-    event::Envelope,
+    event::{Envelope, job::is_job},
     store::outbox::recurring::newest_occurrence,
     telemetry::chain,
 };
@@ -60,8 +62,15 @@ pub(super) async fn decide(
             _ => return Ok(SupersessionDecision::ReadLog),
         }
     }
-    if let Some(remaining) = store.effects(context.event_id).busy_for(tx).await? {
-        return Err(AttemptError::Contended(remaining));
+    if let Some((remaining, caller)) = store.effects(context.event_id).busy_for(tx).await? {
+        // A remote call can outlive its instance, but the function of a job cannot.
+        let is_silent = |silence| silence >= instance.config.lease && instance.presence.is_steady(Instant::now());
+        let has_ended = is_job(&event.event_type)
+            && (store.heartbeat.caller_in(tx, caller).await?)
+                .is_none_or(|caller| caller.is_stopped || (caller.is_expired && is_silent(caller.silence)));
+        if !has_ended {
+            return Err(AttemptError::Contended(remaining));
+        }
     }
     store.occurrences.mark_superseded(tx, context.event_id).await?;
     Ok(SupersessionDecision::Superseded)

@@ -26,7 +26,7 @@ use crate::{
         types::Abort,
     },
     db::{PoolShare, Schemas, StoreError, autocommit},
-    event::{Envelope, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER, secret},
+    event::{Envelope, MISSED_HEADER, OrderingKey, RECIPIENT_HEADER, REPLAY_HEADER, job::JOB_CONSUMER, secret},
     store::inbox::{
         Inbox,
         record::{BEGINNING, Record, Stage},
@@ -139,6 +139,12 @@ impl Instance {
     /// Returns whether a newer occurrence of a recurring event supersedes this event.
     pub(crate) fn is_supersedable(&self, event: &Envelope) -> bool {
         self.feed.get().is_some() && self.config.needs_only_last(event)
+    }
+
+    /// Returns whether the event's arrival makes earlier occurrences due. Another instance may have a job that this lacks.
+    pub(crate) fn outdates_others(&self, event: &Envelope) -> bool {
+        self.is_supersedable(event)
+            || (&*self.name == JOB_CONSUMER && event.context.headers.contains_key(MISSED_HEADER))
     }
 
     /// Describes why this instance stands by, if another version owns the tables.

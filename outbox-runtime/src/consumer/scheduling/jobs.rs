@@ -126,7 +126,7 @@ async fn run_task(
             return Ok(());
         }
         // The arrival of an occurrence makes the failed ones of its schedule due.
-        let is_occurrence = instance.is_supersedable(&event);
+        let is_occurrence = instance.outdates_others(&event);
         let item = if is_postponed { WorkItem::Postponed(event) } else { WorkItem::Delivery(event) };
         let outcome = process_supervised(context, permit, &item).await?;
         end.needs_poll = outcome.has_failed() || is_occurrence;

@@ -190,15 +190,19 @@ impl EffectJournal {
         Ok(autocommit::query_one(db, &self.scope.event_statement(sql, self.event_id, [])).await?.is_none())
     }
 
-    /// Returns the time until the last unfinished call times out, or `None` if no call can still be running.
-    pub(crate) async fn busy_for(&self, tx: &impl ConnectionTrait) -> Result<Option<Duration>, DbErr> {
+    /// Returns the time until the last unfinished call times out and its instance, if a call can still be running.
+    pub(crate) async fn busy_for(&self, tx: &impl ConnectionTrait) -> Result<Option<(Duration, Uuid)>, DbErr> {
         let remaining = self.scope.dialect().millis_until("busy_until");
         let sql = format!(
-            "SELECT {remaining} AS busy_for FROM outbox_consumer_effects
+            "SELECT {remaining} AS busy_for, instance_id FROM outbox_consumer_effects
              WHERE consumer_name = $1 AND event_id = $2 AND state = 'started'"
         );
-        let calls = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?.decode::<Duration>()?;
-        Ok(calls.into_iter().max().filter(|remaining| !remaining.is_zero()))
+        let calls = tx
+            .query_all_raw(self.scope.event_statement(sql, self.event_id, []))
+            .await?
+            .decode::<(Duration, Option<Uuid>)>()?;
+        let last = calls.into_iter().max().filter(|(remaining, _)| !remaining.is_zero());
+        Ok(last.map(|(remaining, caller)| (remaining, caller.unwrap_or_default())))
     }
 
     /// Returns the names of the steps whose response or error an erasure has cleared.

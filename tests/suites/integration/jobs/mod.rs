@@ -171,6 +171,43 @@ async fn run_of_a_crashed_replica_is_repeated(db: TestDb) {
     assert_eq!(*lost.0.borrow(), *repeated.0.borrow());
 }
 
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn run_of_a_crashed_replica_is_superseded_before_its_timeout(db: TestDb) {
+    let often = || every(Duration::from_secs(1)).timeout(HOUR);
+    let (lost, next) = (Runs::default(), Runs::default());
+    let runs = lost.clone();
+    let hang = async move |run| {
+        runs.record(run);
+        pending().await
+    };
+    let crashing = service(&db).job("sweep", often(), hang).start().await.unwrap();
+    lost.until(1).await;
+    drop(crashing);
+    let _service = next.add_to(service(&db), "sweep", often()).start().await.unwrap();
+    next.until(2).await;
+    assert!(next.0.borrow()[1].due_at > lost.0.borrow()[0].due_at);
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn quarantined_runs_are_superseded_if_each_service_has_other_jobs(db: TestDb) {
+    let all: Vec<Runs> = (0..8).map(|_| Runs::default()).collect();
+    let mut services = Vec::new();
+    for (group, own) in all.chunks(4).enumerate() {
+        let mut release = service(&db);
+        for (index, runs) in own.iter().cloned().enumerate() {
+            release = release.job(&format!("job-{group}-{index}"), every(Duration::from_secs(2)), async move |run| {
+                runs.record(run);
+                Err(outbox_runtime::consumer::permanent("no broom"))
+            });
+        }
+        services.push(release.start().await.unwrap());
+    }
+    for runs in all {
+        runs.until(4).await;
+        assert!(runs.0.borrow().is_sorted_by(|earlier, later| earlier.due_at < later.due_at));
+    }
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn timeout_cancels_a_run_and_its_error_names_the_option(db: TestDb) {
     let schedule = every(HOUR).timeout(Duration::from_millis(20));
