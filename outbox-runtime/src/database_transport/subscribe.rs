@@ -8,7 +8,7 @@ use crate::{
     fault::{FaultPoint, reach},
     store::{
         migrations::check_outbox,
-        outbox::{feed, feed_writer, history, history::SCAN_TIMEOUT, subscriptions},
+        outbox::{feed, feed_writer, history, history::SCAN_TIMEOUT, owner, subscriptions},
     },
     transport::{ConsumerInfo, Subscription},
 };
@@ -51,7 +51,7 @@ pub(crate) async fn subscribe(
 pub(crate) async fn prepare_tail(db: &DatabaseConnection, may_claim: bool) -> Result<(), StoreError> {
     if subscriptions::feed_state(db).await?.receives_events() {
         Ok(())
-    } else if may_claim && subscriptions::find_broker(db).await?.is_none() {
+    } else if may_claim && !owner::is_claimed(db).await? && subscriptions::find_broker(db).await?.is_none() {
         with_timeout(SCAN_TIMEOUT, without_deadlines(subscriptions::create_for_live(db))).await
     } else {
         feed::initialize(db).await

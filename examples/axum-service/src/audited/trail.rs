@@ -58,12 +58,19 @@ pub async fn record(change: Changed, delivery: Delivery, tx: &Tx) -> anyhow::Res
         actor: Set(delivery.headers().get("user").cloned()),
         action: Set(format!("{}.{}", delivery.aggregate_type(), change.kind())),
         occurred_at: Set(delivery.occurred_at()),
-        subject: Set(format!("{}/{}", delivery.aggregate_type(), delivery.aggregate_id())),
+        subject: Set(subject(&delivery)),
         tenant: Set(delivery.headers().get(TENANT_HEADER).cloned().unwrap_or_default()),
         details: Set(serde_json::to_value(change.columns())?),
     };
     entry.insert(tx).await?;
     Ok(())
+}
+
+/// Uses the name of the aggregate's sequence, which stays the same if you rename the aggregate.
+fn subject(delivery: &Delivery) -> String {
+    let sequence = delivery.ordering_key().name;
+    let name = if sequence.starts_with("outbox.shared.") { delivery.aggregate_type() } else { sequence };
+    format!("{name}/{}", delivery.aggregate_id())
 }
 // ANCHOR_END: record
 
@@ -71,7 +78,7 @@ pub async fn record(change: Changed, delivery: Delivery, tx: &Tx) -> anyhow::Res
 pub async fn forget(_: Erased, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
     entry::Entity::update_many()
         .col_expr(entry::Column::Details, Expr::value(serde_json::json!({})))
-        .filter(entry::Column::Subject.eq(format!("{}/{}", delivery.aggregate_type(), delivery.aggregate_id())))
+        .filter(entry::Column::Subject.eq(subject(&delivery)))
         .filter(entry::Column::Tenant.eq(delivery.headers().get(TENANT_HEADER).map_or("", String::as_str)))
         .exec(tx)
         .await?;

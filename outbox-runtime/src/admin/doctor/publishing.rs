@@ -39,8 +39,8 @@ pub(super) fn check_feed(status: &Status) -> Vec<Finding> {
     let mut findings = Vec::new();
     if status.has_relay_beside_feed && !status.uses_feed {
         let found = "the feed has no subscriptions, but still grows with every event";
-        let remedy = "start a consumer of the database transport. If none is needed, deploy the service with only its \
-            broker, and run `outbox retire feed --reason TEXT`";
+        let remedy = "start a consumer of the database transport. If neither that nor a live stream is needed, \
+            deploy the service with only its broker, and run `outbox retire feed --reason TEXT`";
         findings.push(finding("feed", Severity::Warning, found, remedy));
     }
     if let Some(since) = status.relay_since {

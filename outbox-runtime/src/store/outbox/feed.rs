@@ -188,7 +188,8 @@ async fn trim_page(db: &DatabaseConnection, position: i64) -> Result<bool, Store
         "SELECT first_position FROM (
              SELECT first_position, published_at FROM outbox_feed WHERE first_position < $1
              ORDER BY 1 LIMIT {MAX_EVENTS}) f
-         WHERE published_at < {} AND first_position <= (SELECT min(next_position) FROM outbox_subscriptions)
+         WHERE published_at < {}
+           AND NOT EXISTS (SELECT 1 FROM outbox_subscriptions s WHERE s.next_position < f.first_position)
          ORDER BY 1",
         dialect.ago("60000")
     );

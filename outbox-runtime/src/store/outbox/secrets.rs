@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     history::{Filter, Range},
     log::header_of,
+    subscriptions::LIVE,
 };
 use crate::{
     db::{
@@ -135,8 +136,8 @@ pub(crate) async fn clear(db: &DatabaseConnection, found: &SecretEvent) -> Resul
 
 /// Returns the name of each subscribed consumer with the ID of its inbox, which is empty until it has connected.
 pub(crate) async fn subscribers(db: &DatabaseConnection) -> Result<Vec<(String, String)>, StoreError> {
-    let sql = "SELECT consumer_name, inbox_id FROM outbox_subscriptions ORDER BY consumer_name";
-    autocommit::fetch_all(db, &Dialect::of(db)?.statement(sql, [])).await
+    let sql = "SELECT consumer_name, inbox_id FROM outbox_subscriptions WHERE consumer_name <> $1 ORDER BY 1";
+    autocommit::fetch_all(db, &Dialect::of(db)?.statement(sql, [LIVE.into()])).await
 }
 
 /// Returns the name of the row with the progress for this program's declarations.

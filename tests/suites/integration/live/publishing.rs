@@ -96,6 +96,17 @@ async fn service_without_a_relay_leaves_events_to_one_that_has_yet_to_start(db: 
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn events_of_a_stopped_relay_are_left(db: TestDb) {
+    start_relay(&db, Recorder::new()).await.stop().await.unwrap();
+    raise(&db.conn, 1).await;
+    let replica = Replica::start(&db).await;
+    assert_eq!(take(&mut replica.live.watch::<TallyEvent>(), 2).await, ["resync", "interrupted"]);
+    let broker = Recorder::new();
+    let _relay = start_relay(&db, broker.clone()).await;
+    within(broker.wait_for(1)).await;
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn relay_is_refused_until_the_subscription_is_removed_which_interrupts(db: TestDb) {
     let replica = Replica::start(&db).await;
     let mut stream = replica.watch::<TallyEvent>().await;

@@ -25,7 +25,7 @@ async fn delivered_secrets_leave_no_copy_and_keep_the_rest(db: TestDb) {
     }
     assert_eq!(copies(&db).await, ONLY_IN_LOG);
     app.settle().await.unwrap();
-    let (mut sent, mut expected) = (mail.sent(), Vec::from_iter((1..=20).map(url)));
+    let (mut sent, mut expected) = (mail.sent(), (1..=20).map(url).collect::<Vec<_>>());
     sent.sort();
     expected.sort();
     assert_eq!(sent, expected);

@@ -125,4 +125,9 @@ async fn live_stream_gets_the_empty_value(db: TestDb) {
     assert_eq!((event.url.as_str(), delivery.is_secret_cleared()), ("", true));
     assert_eq!(delivery.envelope().payload["url"], "");
     assert_eq!(copies(&db).await, ONLY_IN_LOG);
+    drop(app);
+
+    // The subscription of the streams is not waited for.
+    settle(&db, [Mail::default().consumer(&db, "mail")]).await.unwrap();
+    assert_eq!(copies(&db).await, super::NOWHERE);
 }
