@@ -4,7 +4,7 @@
 //! to the requested Rust type, which accepts only its own. `None` stands for SQL's `NULL`, because a JSON column can also
 //! hold `null`.
 
-use std::str::FromStr;
+use std::{panic::catch_unwind, str::FromStr};
 
 use chrono::{DateTime, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use sea_orm::{
@@ -71,7 +71,8 @@ fn encode_single(number: f32) -> Json {
 pub(super) fn decode<T: ValueType>(json: Option<&Json>) -> Option<T> {
     scalars(json)
         .find_map(|value| T::try_from(value).ok())
-        .or_else(|| T::try_from(compound(json, &T::column_type(), T::array_type)?).ok())
+        // sea-query unwraps the elements of an array, which fails if an enum has lost a variant.
+        .or_else(|| catch_unwind(|| T::try_from(compound(json, &T::column_type(), T::array_type)?).ok()).ok()?)
 }
 
 const DECODERS: [Decoder; 22] = [

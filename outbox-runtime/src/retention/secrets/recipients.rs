@@ -39,7 +39,8 @@ impl Recipient {
 
     fn has(&self, event: &SecretEvent) -> bool {
         let is_finished = |row: &Recorded| row.is_processed && (row.is_skipped || !row.is_unhandled);
-        self.is_parked(event) || self.rows.get(&event.event_id).is_some_and(is_finished)
+        // After a rollback, nothing else would clear the errors and responses of a parked event without the mark.
+        (self.is_parked(event) && event.is_marked()) || self.rows.get(&event.event_id).is_some_and(is_finished)
     }
 
     fn needs(&self, event: &SecretEvent) -> bool {

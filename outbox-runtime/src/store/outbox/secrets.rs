@@ -52,6 +52,11 @@ impl SecretEvent {
         serde_json::from_str(&self.headers).unwrap_or_default()
     }
 
+    /// Returns whether a release without the declaration can tell that the event has secrets.
+    pub(crate) fn is_marked(&self) -> bool {
+        self.headers().contains_key(SECRET_HEADER)
+    }
+
     fn has_secrets(&self) -> bool {
         secret::has_secrets(&self.event_type, self.schema_version, &self.headers())
     }

@@ -201,6 +201,9 @@ async fn arrays_and_numbers_that_json_lacks_read_back(db: TestDb) {
     assert_filled(change, Column::Prices, row.prices);
     assert_filled(change, Column::Sizes, row.sizes);
     assert_filled(change, Column::Zoned, row.zoned);
+    // No variant has the stored value.
+    let error = change.get::<Option<Vec<Size>>>(Column::Prices).unwrap_err();
+    assert!(matches!(error, outbox_runtime::aggregate::ColumnError::Type { column: "prices", .. }), "{error:?}");
 }
 
 entity!(meter, "meters", { pub id: i64, pub reading: u64 });

@@ -156,6 +156,22 @@ async fn events_from_before_the_declaration_are_cleared(db: TestDb) {
     assert_eq!(copies(&db).await, NOWHERE);
 }
 
+/// A release without the declaration may yet apply the event, and leave its errors and responses.
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn parked_event_from_before_the_declaration_is_watched_until_it_is_applied(db: TestDb) {
+    let mail = Mail::default();
+    mail.set(Server::Down);
+    invite(&db, 1).await;
+    db.run("UPDATE outbox_events SET headers = '{}'").await;
+    let app = deploy(&db, [mail.consumer(&db, "mail")]).await.unwrap();
+    app.expect_problem("mail").settle().await.unwrap();
+    assert!(copies(&db).await.contains(&"outbox_events".into()));
+    mail.set(Server::Up);
+    app.advance(HOUR).await.unwrap();
+    assert_eq!(mail.sent(), [url(1)]);
+    assert_eq!(copies(&db).await, NOWHERE);
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erased_event_sends_no_empty_link(db: TestDb) {
     let mail = Mail::default();
