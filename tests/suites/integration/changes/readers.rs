@@ -1,4 +1,4 @@
-//! Who receives a change event, and who sees its values.
+//! The readers that receive a change event or see its values.
 
 use std::time::Duration;
 

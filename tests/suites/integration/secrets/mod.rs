@@ -121,7 +121,7 @@ fn consumer(db: &TestDb, name: &str) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), name).start_from(StartFrom::Beginning).stores_no_personal_data()
 }
 
-/// What a handler has received: each link, and whether its secret was cleared.
+/// Each link that a handler has received, and whether its secret was cleared.
 #[derive(Clone, Debug, Default)]
 struct Seen(Arc<Mutex<Vec<(String, bool)>>>);
 
