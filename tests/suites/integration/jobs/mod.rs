@@ -203,8 +203,10 @@ async fn quarantined_runs_are_superseded_if_each_service_has_other_jobs(db: Test
         services.push(release.start().await.unwrap());
     }
     for runs in all {
-        runs.until(4).await;
-        assert!(runs.0.borrow().is_sorted_by(|earlier, later| earlier.due_at < later.due_at));
+        // A failed run may be repeated, so this counts due times instead of runs.
+        let has_four = |runs: &Vec<Run>| runs.chunk_by(|one, next| one.due_at == next.due_at).count() >= 4;
+        within(runs.0.subscribe().wait_for(has_four)).await.map(drop).unwrap();
+        assert!(runs.0.borrow().is_sorted_by_key(|run| run.due_at));
     }
 }
 
