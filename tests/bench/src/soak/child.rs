@@ -48,7 +48,9 @@ async fn run_writers(db: &DatabaseConnection, rate: u32) -> Result<()> {
     #[allow(clippy::print_stderr, reason = "reports write errors to the user")]
     let log_error = |error: BoxError| eprintln!("{error}");
 
-    let ids: Vec<Uuid> = order::Entity::find().all(db).await?.into_iter().map(|order| order.id).collect();
+    // Orders with a negative total belong to the grouped writes.
+    let orders = order::Entity::find().all(db).await?;
+    let ids: Vec<Uuid> = orders.into_iter().filter(|order| order.cents >= 0).map(|order| order.id).collect();
     let writer = async || {
         let mut ticks = tokio::time::interval(Duration::from_secs(1) * WRITERS / rate.max(1));
         // Do not catch up on writes missed during an outage.

@@ -3,6 +3,7 @@
 
 mod chart;
 mod child;
+mod groups;
 mod ordering;
 
 use std::{path::PathBuf, time::Duration};
@@ -138,6 +139,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
     let mut writer = spawn_child("writer", &database.url, arguments.rate)?;
     let duration = if arguments.quick { Duration::from_secs(6) } else { Duration::from_mins(1) * arguments.minutes };
     let started = Instant::now();
+    let grouped = tokio::spawn(groups::run(database.url.clone(), started, duration));
     let mut faults = 0_u32;
     let mut effects = 0;
     let mut sequences = 0;
@@ -149,7 +151,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
     let mut samples: Vec<Sample> = Vec::new();
     let mut last = started;
     println!("minute  events/s  p50 ms  p99 ms  memory MB  dead rows  tables MB  pending");
-    while started.elapsed() < duration {
+    while started.elapsed() < duration && !grouped.is_finished() {
         tokio::select! {
             _ = sample_ticks.tick() => {
                 let mut sample = take_sample(db, &mut positions).await?;
@@ -185,6 +187,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
         }
     }
     writer.kill().await?;
+    grouped.await??;
     while count(db, "SELECT count(*) FROM outbox_pending").await? > 0 {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }

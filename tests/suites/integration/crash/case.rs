@@ -21,7 +21,7 @@ use super::{
     checker,
     checker::Report,
     fault::{Role, Scenario},
-    journal,
+    group, journal,
     stack::{Backends, Stack},
 };
 
@@ -379,6 +379,14 @@ impl Pipeline {
                 }
                 pause(500, 1_000).await;
                 return (!was_reached).then(|| format!("{point} was never reached"));
+            }
+            Scenario::Group(point) => {
+                let kills = group::kill_writer(&self.stack, point).await;
+                self.start(None);
+                match kills {
+                    Ok(kills) => self.kills += kills,
+                    Err(error) => return Some(error),
+                }
             }
             Scenario::Rebuild => return self.interrupt_rebuild().await,
             Scenario::Kills => {

@@ -10,6 +10,8 @@ use super::stack::Backends;
 pub enum Scenario {
     /// A process aborts at this fault point.
     Point(FaultPoint),
+    /// A writer aborts at this fault point of a transaction that several calls share.
+    Group(FaultPoint),
     /// Random processes are killed at random times.
     Kills,
     /// A consumer, and with a broker also a relay, is suspended for longer than a lease, then resumed.
@@ -30,7 +32,8 @@ impl Scenario {
     pub fn all() -> Vec<Self> {
         let points = FaultPoint::ALL.iter().copied().map(Self::Point);
         let others = [Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks];
-        points.chain(others).chain([Self::Rebuild]).collect()
+        let groups = [FaultPoint::BeforeCommit, FaultPoint::AfterCommit].map(Self::Group);
+        points.chain(groups).chain(others).chain([Self::Rebuild]).collect()
     }
 
     /// Returns whether this fault interrupts consumers or redelivers events to them.
@@ -38,7 +41,7 @@ impl Scenario {
         use FaultPoint::{AfterAcknowledgement, AfterApply, AfterInbox, DuringReplay};
         match self {
             Self::Point(point) => matches!(point, AfterAcknowledgement | DuringReplay | AfterInbox | AfterApply),
-            Self::Clocks | Self::Rebuild => false,
+            Self::Group(_) | Self::Clocks | Self::Rebuild => false,
             Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
         }
     }
@@ -64,7 +67,7 @@ impl Scenario {
                     | FaultPoint::DuringFeedWrite
                     | FaultPoint::BeforeCursor
             ),
-            Self::Clocks | Self::Rebuild => false,
+            Self::Group(_) | Self::Clocks | Self::Rebuild => false,
             Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
         }
     }
@@ -78,6 +81,10 @@ impl Scenario {
         use FaultPoint::{AfterSubscription, BeforeCursor, DuringCatchUp, DuringFeedWrite};
         if self == Self::Rebuild {
             return matches!(backends, Backends::PostgresDatabase | Backends::PostgresNats | Backends::MariaRedis);
+        }
+        if matches!(self, Self::Group(_)) {
+            // MySQL does not group writes, and the transport has no part in a group.
+            return matches!(backends, Backends::SqliteDatabase | Backends::PostgresDatabase);
         }
         match backends {
             Backends::SqliteDatabase => match self {
@@ -111,6 +118,7 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Point(point) => point.fmt(f),
+            Self::Group(point) => write!(f, "group_{point}"),
             Self::Kills => f.write_str("kills"),
             Self::Frozen => f.write_str("frozen"),
             Self::Database => f.write_str("database"),

@@ -8,6 +8,7 @@ mod case;
 mod checker;
 mod fault;
 mod global_order;
+mod group;
 mod journal;
 mod mutations;
 mod program;

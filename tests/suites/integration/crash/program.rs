@@ -58,8 +58,12 @@ fn arm_faults(text: String) -> Vec<FaultGuard> {
 }
 
 pub async fn connect(url: String) -> DatabaseConnection {
+    connect_with(url, 10).await
+}
+
+pub async fn connect_with(url: String, connections: u32) -> DatabaseConnection {
     let mut options = ConnectOptions::new(url);
-    options.max_connections(10).sqlx_logging(false);
+    options.max_connections(connections).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| {
         options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_secs(30))
     });

@@ -11,6 +11,8 @@
 //!    way out to [`Reference::next_repair`].
 //! 3. Run it in `Pipeline::execute`, and add any new state to `Snapshot`.
 
+pub mod groups;
+
 use std::{
     env,
     fmt::Debug,
