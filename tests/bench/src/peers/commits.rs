@@ -6,6 +6,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use clap::ValueEnum;
 use sea_orm::ConnectionTrait as _;
 
 use super::SUITE;
@@ -18,15 +19,13 @@ use crate::{
 const MAX_INSTANT_MICROS: f64 = 250.0;
 const PROBE_COMMITS: u32 = 500;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Commits {
     Instant,
     Slow,
 }
 
 impl Commits {
-    pub(super) const ALL: [Self; 2] = [Self::Instant, Self::Slow];
-
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Instant => "instant commits",

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum;
 use sea_orm::{ConnectionTrait as _, sqlx};
 use tokio::process::Command;
 
@@ -25,21 +26,26 @@ use crate::{
 const CREATE_TABLES: &str = "CREATE TABLE bench_orders (id uuid PRIMARY KEY, cents bigint NOT NULL); \
     CREATE TABLE bench_applied (nth bigserial, consumer integer, aggregate integer, sequence integer)";
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Contender {
     Ours,
     /// Our program, with projections instead of consumers.
     Projections,
+    /// Our program, in which concurrent writes share a transaction.
+    Grouped,
     Gears,
     Obix,
     Handwritten,
 }
 
 impl Contender {
+    pub(super) const PEERS: [Self; 3] = [Self::Gears, Self::Obix, Self::Handwritten];
+
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Ours => "ours",
             Self::Projections => "ours, projections",
+            Self::Grouped => "ours, grouped writes",
             Self::Gears => "cf-gears-toolkit-db",
             Self::Obix => "obix",
             Self::Handwritten => "handwritten",
@@ -49,7 +55,7 @@ impl Contender {
     /// Returns the name of the package and of its program.
     fn package(self) -> &'static str {
         match self {
-            Self::Ours | Self::Projections => "peer-ours",
+            Self::Ours | Self::Projections | Self::Grouped => "peer-ours",
             Self::Gears => "peer-gears",
             Self::Obix => "peer-obix",
             Self::Handwritten => "peer-handwritten",
@@ -58,7 +64,7 @@ impl Contender {
 
     fn count_saved_events(self) -> &'static str {
         match self {
-            Self::Ours | Self::Projections | Self::Handwritten => "SELECT count(*) FROM outbox_events",
+            Self::Ours | Self::Projections | Self::Grouped | Self::Handwritten => "SELECT count(*) FROM outbox_events",
             Self::Gears => "SELECT count(*) FROM toolkit_outbox_incoming",
             Self::Obix => "SELECT count(*) FROM persistent_outbox_events",
         }
@@ -77,6 +83,7 @@ impl Contender {
         // Otherwise, only the contenders that are built with TLS would use it.
         settings.url = format!("{}?sslmode=disable", database.url);
         settings.projections = self == Self::Projections;
+        settings.groups_writes = self == Self::Grouped;
         self.execute(programs, "prepare", &settings).await?;
         if let Workload::Drain { events, .. } = settings.workload {
             vacuum_backlog(&database).await?;
@@ -120,7 +127,7 @@ impl Contender {
 
     async fn check(self, database: &BenchDatabase, settings: &Settings, events: i64) -> Result<()> {
         let pool = database.conn.get_postgres_connection_pool();
-        if matches!(settings.workload, Workload::Save { .. } | Workload::Modify { .. }) {
+        if matches!(settings.workload, Workload::Save { .. } | Workload::Modify { .. } | Workload::Hot { .. }) {
             let saved: i64 = sqlx::query_scalar(self.count_saved_events()).fetch_one(pool).await?;
             ensure!(saved == events, "the outbox has {saved} of {events} events");
         }

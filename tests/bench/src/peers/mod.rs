@@ -21,12 +21,15 @@ use self::{
     contender::Contender,
     protocol::{Settings, Workload},
 };
-use crate::report::{Case, Goal, IS_SET, Measurement, RunOptions, Side};
+use crate::report::{Case, Goal, IS_SET, Measurement, RunOptions, Side, median, selected_or_all};
 
 const SUITE: &str = "peers";
 const MAX_WRITING_COMMITS: f64 = 1.2;
 /// Makes a payload of 1 kB.
 const ORDER_LINES: u8 = 13;
+/// The default size of a pool in sqlx.
+const DEFAULT_POOL: u32 = 10;
+const LOAD_DELAY: Duration = Duration::from_micros(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum PeerCase {
@@ -58,6 +61,27 @@ enum PeerCase {
     Live,
     /// Compares a save, a modify, a drain and a pipeline with a handwritten outbox, using default settings.
     Handwritten,
+    /// Compares our defaults and grouped writes with all three peers, on equal pools. `--load` selects workloads.
+    Load,
+}
+
+/// The workloads of [`PeerCase::Load`]. The writers share ten connections, except in `full-pool`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Load {
+    /// 64 writers save new rows.
+    Save,
+    /// The same with 0.5 ms of network delay.
+    Delay,
+    /// 32 writers modify one row.
+    HotRow,
+    /// 32 writers modify their own rows.
+    OwnRows,
+    /// Each number of `--writers` saves new rows, and modifies its own rows.
+    FewWriters,
+    /// 16 writers save on a pool of 16, with 0.5 ms of network delay.
+    FullPool,
+    /// 64 writers save new rows while a consumer applies the events in batches.
+    Pipeline,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -65,6 +89,18 @@ pub(crate) struct PeersArguments {
     /// Cases to run. Defaults to all.
     #[arg(long = "case", value_enum)]
     cases: Vec<PeerCase>,
+    /// Workloads of the case `load`. Defaults to all.
+    #[arg(long = "load", value_enum, value_delimiter = ',')]
+    loads: Vec<Load>,
+    /// Numbers of writers in the workload `few-writers`.
+    #[arg(long, value_delimiter = ',', default_value = "1,2,4,8,16")]
+    writers: Vec<u32>,
+    /// Contenders to run, if they take part in a case. Defaults to all.
+    #[arg(long = "contender", value_enum, value_delimiter = ',')]
+    contenders: Vec<Contender>,
+    /// Kinds of commit to run each case with. Defaults to both.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    commits: Vec<Commits>,
     /// Number of events in a backlog.
     #[arg(long, default_value_t = 50_000, default_value_if("quick", IS_SET, "1000"))]
     backlog: u32,
@@ -86,16 +122,15 @@ pub(crate) struct PeersArguments {
 }
 
 pub(crate) async fn run(arguments: &PeersArguments) -> Result<()> {
-    let cases = if arguments.cases.is_empty() { PeerCase::value_variants() } else { &arguments.cases };
     let programs = match &arguments.programs {
         Some(programs) => programs.clone(),
         None => contender::build().await?,
     };
     commits::check_latency(&arguments.options).await?;
-    for case in cases {
-        for commits in Commits::ALL {
+    for case in selected_or_all(&arguments.cases) {
+        for &commits in selected_or_all(&arguments.commits) {
             for comparison in case.comparisons(arguments, commits) {
-                comparison.measure(&programs, commits, &arguments.options).await?;
+                comparison.measure(&programs, commits, arguments).await?;
             }
         }
     }
@@ -115,6 +150,8 @@ impl PeerCase {
             multi_row: false,
             handler_millis: 0,
             projections: false,
+            groups_writes: false,
+            pool: None,
         };
         let save = |name: &str, writers: u32| {
             let settings = Settings { writers, consumers: 0, ..base.clone() };
@@ -187,6 +224,7 @@ impl PeerCase {
             }
             Self::Live => live_comparisons(events, &base),
             Self::Handwritten => handwritten_comparisons(arguments, &base),
+            Self::Load => load_comparisons(arguments, &base),
         }
     }
 }
@@ -229,6 +267,55 @@ fn handwritten_comparisons(arguments: &PeersArguments, base: &Settings) -> Vec<C
     ]
 }
 
+/// Returns the workloads that also run with grouped writes. They have no bounds.
+fn load_comparisons(arguments: &PeersArguments, base: &Settings) -> Vec<Comparison> {
+    let &PeersArguments { events, millis, .. } = arguments;
+    let compare = |writers: u32, (action, workload): (&str, Workload), pool: u32| {
+        let consumers = u32::from(matches!(workload, Workload::Pipeline { .. }));
+        let settings = Settings { workload, writers, consumers, pool: Some(pool), ..base.clone() };
+        let name = format!("under load: {writers} writers {action}, pool of {}", settings.connections());
+        let baselines = Contender::PEERS.map(|peer| (peer, Goal::ReportOnly)).into();
+        Comparison { baselines, has_grouped_writes: true, ..Comparison::new(name, settings) }
+    };
+    let delay = |comparison: Comparison| Comparison {
+        name: format!("{}, 0.5 ms of network delay", comparison.name),
+        network_delay: Some(LOAD_DELAY),
+        ..comparison
+    };
+    let save = ("save", Workload::Save { millis, lines: 0 });
+    let own_rows = ("modify their own rows", Workload::Modify { millis, lines: 0 });
+    let hot_row = ("modify one row", Workload::Hot { millis, lines: 0 });
+    // Each event has a new row, because our pipelines update in `transact`, which never shares a transaction.
+    let pipeline = ("save, end to end", Workload::Pipeline { events, aggregates: events });
+    let comparisons = |load: &Load| match load {
+        Load::Save => vec![compare(64, save, DEFAULT_POOL)],
+        Load::Delay => vec![delay(compare(64, save, DEFAULT_POOL))],
+        Load::HotRow => vec![compare(32, hot_row, DEFAULT_POOL)],
+        Load::OwnRows => vec![compare(32, own_rows, DEFAULT_POOL)],
+        Load::FewWriters => {
+            let both = |&writers: &u32| [save, own_rows].map(|work| compare(writers, work, DEFAULT_POOL));
+            arguments.writers.iter().flat_map(both).collect()
+        }
+        Load::FullPool => vec![delay(compare(16, save, 16))],
+        Load::Pipeline => vec![compare(64, pipeline, DEFAULT_POOL)],
+    };
+    selected_or_all(&arguments.loads).iter().flat_map(comparisons).collect()
+}
+
+/// Returns the measurements of one contender, in the order of the rounds.
+fn runs_of(contender: Contender, runs: &[(Contender, Measurement)]) -> impl Iterator<Item = Measurement> {
+    runs.iter().filter(move |(other, _)| *other == contender).map(|&(_, measurement)| measurement)
+}
+
+/// Returns the peer with the highest median rate, unless no peer has run.
+fn best_peer(runs: &[(Contender, Measurement)]) -> Option<Contender> {
+    let rates = Contender::PEERS.into_iter().filter_map(|peer| {
+        let rates: Vec<f64> = runs_of(peer, runs).map(|run| run.value).collect();
+        (!rates.is_empty()).then(|| (peer, median(&rates)))
+    });
+    rates.max_by(|(_, one), (_, other)| one.total_cmp(other)).map(|(peer, _)| peer)
+}
+
 /// A workload, and the contenders that our result is compared with.
 #[derive(Debug)]
 struct Comparison {
@@ -240,6 +327,8 @@ struct Comparison {
     baselines: Vec<(Contender, Goal)>,
     /// The baselines whose runs are also compared with projections. If there are none, projections do not run.
     projection_baselines: Vec<(Contender, Goal)>,
+    /// Whether grouped writes run too. Both of our results are then also compared with the best peer.
+    has_grouped_writes: bool,
 }
 
 impl Comparison {
@@ -251,6 +340,7 @@ impl Comparison {
             max_wal_bytes: None,
             baselines: Vec::new(),
             projection_baselines: Vec::new(),
+            has_grouped_writes: false,
         }
     }
 
@@ -280,14 +370,23 @@ impl Comparison {
         self.against(Contender::Gears, Goal::ReportOnly).against(Contender::Obix, Goal::ReportOnly)
     }
 
-    async fn measure(&self, programs: &Path, commits: Commits, options: &RunOptions) -> Result<()> {
+    async fn measure(&self, programs: &Path, commits: Commits, arguments: &PeersArguments) -> Result<()> {
+        let options = &arguments.options;
+        let selected = selected_or_all(&arguments.contenders);
         let mut ours = vec![Contender::Ours];
         if !self.projection_baselines.is_empty() {
             ours.push(Contender::Projections);
         }
+        if self.has_grouped_writes {
+            ours.push(Contender::Grouped);
+        }
+        ours.retain(|contender| selected.contains(contender));
+        if ours.is_empty() {
+            return Ok(());
+        }
         let mut contenders = ours.clone();
         let mut runs = Vec::new();
-        contenders.extend(self.baselines.iter().map(|&(contender, _)| contender));
+        contenders.extend(self.baselines.iter().map(|&(peer, _)| peer).filter(|peer| selected.contains(peer)));
         for _ in 0..options.round_count {
             for &contender in &contenders {
                 let run = contender.measure(programs, self.settings.clone(), commits, self.network_delay);
@@ -303,22 +402,33 @@ impl Comparison {
 
     fn print(&self, ours: Contender, commits: Commits, runs: &[(Contender, Measurement)], options: &RunOptions) {
         let unit = match self.settings.workload {
-            Workload::Save { .. } | Workload::Modify { .. } => "saves/s",
+            Workload::Save { .. } | Workload::Modify { .. } | Workload::Hot { .. } => "saves/s",
             Workload::Drain { .. } | Workload::Pipeline { .. } => "events/s",
             Workload::Latency { .. } | Workload::Live { .. } => "µs",
         };
-        let (suffix, baselines) = if ours == Contender::Ours {
-            ("", &self.baselines)
-        } else {
-            (", as projections", &self.projection_baselines)
+        let (suffix, mut baselines) = match ours {
+            Contender::Projections => (", as projections", self.projection_baselines.clone()),
+            Contender::Grouped => (", grouped", self.baselines.clone()),
+            _ => ("", self.baselines.clone()),
         };
+        if ours == Contender::Grouped {
+            baselines.push((Contender::Ours, Goal::ReportOnly));
+        }
+        baselines.retain(|&(contender, _)| runs_of(contender, runs).next().is_some());
         let name = format!("{}{suffix}, {}", self.name, commits.name());
-        let mut case = Case::new(SUITE, name.clone(), unit, ours, ours.name());
-        for &(contender, goal) in baselines {
-            case = case.against(contender, contender.name(), goal);
+        // The variant `None` repeats the runs of the best peer.
+        let mut case = Case::new(SUITE, name.clone(), unit, Some(ours), ours.name());
+        for (contender, goal) in baselines {
+            case = case.against(Some(contender), contender.name(), goal);
         }
         for &(contender, measurement) in runs {
-            case.record(contender, measurement);
+            case.record(Some(contender), measurement);
+        }
+        if let Some(best) = best_peer(runs).filter(|_| self.has_grouped_writes) {
+            case = case.against(None, "best peer", Goal::ReportOnly);
+            for measurement in runs_of(best, runs) {
+                case.record(None, measurement);
+            }
         }
         case.print(options);
 
@@ -326,7 +436,7 @@ impl Comparison {
         let [mut wal, mut writes] = ["WAL bytes", "writing commits"].map(|count| {
             Case::pair(SUITE, format!("{count}: {name}"), "per event", ours.name(), "limit", Goal::AtMost(1.0))
         });
-        for cost in runs.iter().filter(|(contender, _)| *contender == ours).filter_map(|(_, run)| run.cost) {
+        for cost in runs_of(ours, runs).filter_map(|run| run.cost) {
             wal.record(Side::Ours, cost.wal_bytes);
             wal.record(Side::Baseline, max_wal_bytes);
             writes.record(Side::Ours, cost.writing_commits);

@@ -13,14 +13,11 @@ use uuid::Uuid;
 
 pub use self::{
     handler::Handler,
-    protocol::{Settings, Workload},
+    protocol::{CONCURRENCY, Settings, Workload},
 };
 
 /// A live stream, which has an item for each event.
 pub type Events = futures_util::stream::BoxStream<'static, Result<()>>;
-
-/// Number of transactions that a consumer may run concurrently. This is the default of `outbox-runtime`.
-pub const CONCURRENCY: u32 = 16;
 
 /// The payload of every event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,13 +72,6 @@ impl Change {
     }
 }
 
-impl Settings {
-    /// Returns the size of the connection pool. Each consumer has four connections for its background work.
-    pub fn connections(&self) -> u32 {
-        self.writers + self.consumers * (CONCURRENCY + 4)
-    }
-}
-
 /// An outbox library on PostgreSQL. A library that only takes part in saves omits the provided methods.
 #[allow(async_fn_in_trait, reason = "only saves are spawned")]
 pub trait Contender: Sized + Send + Sync + 'static {
@@ -104,7 +94,8 @@ pub trait Contender: Sized + Send + Sync + 'static {
     /// Commits a change and its event in one transaction.
     fn save(&self, change: Change) -> impl Future<Output = Result<()>> + Send;
 
-    /// Locks and reads a row, increments its `cents` and stores the event, in one transaction.
+    /// Locks and reads a row, increments its `cents` and stores the event, in one transaction. Other writers may
+    /// share the row, so the new value must come from the row and not from `change`.
     fn modify(&self, change: Change) -> impl Future<Output = Result<()>> + Send;
 
     /// Stores the events of a backlog for one consumer, without their rows.

@@ -5,6 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Number of transactions that a consumer may run concurrently. This is the default of `outbox-runtime`.
+pub const CONCURRENCY: u32 = 16;
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Settings {
     /// URL of a database with the tables `bench_orders` and `bench_applied`.
@@ -23,6 +26,19 @@ pub struct Settings {
     /// Whether `outbox-runtime` runs projections instead of consumers. The other libraries ignore this.
     #[serde(default)]
     pub projections: bool,
+    /// Whether `outbox-runtime` lets concurrent writes share a transaction. The other libraries ignore this.
+    #[serde(default)]
+    pub groups_writes: bool,
+    /// Number of connections for the writers. Defaults to one each.
+    #[serde(default)]
+    pub pool: Option<u32>,
+}
+
+impl Settings {
+    /// Returns the size of the connection pool. Each consumer has four connections for its background work.
+    pub fn connections(&self) -> u32 {
+        self.pool.unwrap_or(self.writers) + self.consumers * (CONCURRENCY + 4)
+    }
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -31,6 +47,8 @@ pub enum Workload {
     Save { millis: u64, lines: u8 },
     /// Like `Save`, but each writer inserts one row, and then repeatedly locks, reads and updates it.
     Modify { millis: u64, lines: u8 },
+    /// Like `Modify`, but all writers share one row.
+    Hot { millis: u64, lines: u8 },
     /// Starts one consumer on a backlog. Measures events per second, from the start to the last commit.
     Drain { events: u32, aggregates: u32 },
     /// Saves while the consumers run. Measures events per second, from the first save to the last handler's commit.

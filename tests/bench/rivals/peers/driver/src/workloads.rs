@@ -38,7 +38,7 @@ pub(crate) async fn run<C: Contender>(settings: &Settings) -> Result<Outcome> {
     let contender = if settings.consumers == 0 { C::open(settings).await? } else { C::start(settings).await? };
     let contender = Arc::new(contender);
     let outcome = match settings.workload {
-        Workload::Save { millis, lines } | Workload::Modify { millis, lines } => {
+        Workload::Save { millis, lines } | Workload::Modify { millis, lines } | Workload::Hot { millis, lines } => {
             let duration = Duration::from_millis(millis);
             // Warm up: open every connection and prepare its statements.
             let warm_up = save_for(&contender, settings, lines, duration / 3).await?;
@@ -86,16 +86,21 @@ async fn save_for<C: Contender>(contender: &Arc<C>, settings: &Settings, lines: 
     let deadline = Instant::now() + duration;
     let mut tasks = JoinSet::new();
     let modifies = matches!(settings.workload, Workload::Modify { .. });
+    let shared_row = matches!(settings.workload, Workload::Hot { .. }).then(Uuid::now_v7);
+    if let Some(id) = shared_row {
+        contender.save(Change::new(id, 0, 1).with_lines(lines)).await?;
+    }
     for _ in 0..settings.writers {
         let contender = Arc::clone(contender);
         tasks.spawn(async move {
             let mut saved = 0_u32;
-            let mut id = Uuid::nil();
+            let mut row = shared_row;
             while Instant::now() < deadline {
-                if modifies && saved > 0 {
+                if let Some(id) = row {
                     contender.modify(Change::new(id, 0, saved + 1).with_lines(lines)).await?;
                 } else {
-                    id = Uuid::now_v7();
+                    let id = Uuid::now_v7();
+                    row = modifies.then_some(id);
                     contender.save(Change::new(id, saved, 1).with_lines(lines)).await?;
                 }
                 saved += 1;
@@ -103,7 +108,7 @@ async fn save_for<C: Contender>(contender: &Arc<C>, settings: &Settings, lines: 
             anyhow::Ok(saved)
         });
     }
-    tasks.join_all().await.into_iter().sum()
+    tasks.join_all().await.into_iter().chain([Ok(u32::from(shared_row.is_some()))]).sum()
 }
 
 /// Saves the changes concurrently. Each aggregate has one writer, so its changes commit in order.

@@ -93,14 +93,14 @@ impl Contender for Gears {
         .await
     }
 
-    async fn modify(&self, change: Change) -> Result<()> {
+    async fn modify(&self, mut change: Change) -> Result<()> {
         let outbox = Arc::clone(&self.outbox);
         in_transaction::<_, (), anyhow::Error>(&self.db, move |tx| {
             Box::pin(async move {
                 let scope = AccessScope::allow_all();
                 let select = order::Entity::find_by_id(change.id).lock_exclusive();
                 let row = select.secure().scope_with(&scope).one(tx).await?.context("the order is missing")?;
-                anyhow::ensure!(row.cents + 1 == change.cents(), "the order has lost a change");
+                change.event.sequence = i32::try_from(row.cents + 1)?;
                 write_row(tx, &change).await?;
                 let payload = serde_json::to_vec(&change.event)?;
                 let record = Record::to(FIRST_QUEUE, partition(&change)).payload(payload, PAYLOAD_TYPE).build()?;

@@ -34,7 +34,11 @@ impl Contender for Ours {
     async fn open(settings: &Settings) -> Result<Self> {
         let mut options = ConnectOptions::new(settings.url.as_str());
         options.max_connections(settings.connections()).test_before_acquire(false).sqlx_logging(false);
-        Ok(Self { db: Database::connect(options).await?, service: None })
+        let db = Database::connect(options).await?;
+        if settings.groups_writes {
+            outbox_runtime::group_writes(&db).await;
+        }
+        Ok(Self { db, service: None })
     }
 
     async fn start(settings: &Settings) -> Result<Self> {
