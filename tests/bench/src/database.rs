@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::ValueEnum;
 use futures_util::future::BoxFuture;
 use outbox_runtime::MigrateOptions;
@@ -15,7 +15,7 @@ use sea_orm::{
     sqlx::sqlite::SqliteJournalMode,
 };
 
-use crate::order;
+use crate::{order, playlist, proxy::Proxy};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DatabaseKind {
@@ -105,6 +105,37 @@ impl BenchDatabase {
         let table = Schema::new(database.conn.get_database_backend()).create_table_from_entity(order::Entity);
         database.conn.execute(&table).await?;
         Ok(database)
+    }
+
+    /// Creates a database that also has the tables of orders and playlists.
+    pub(crate) async fn with_playlists(kind: DatabaseKind) -> Result<Self> {
+        let database = Self::with_orders(kind).await?;
+        playlist::create_tables(&database.conn).await?;
+        Ok(database)
+    }
+
+    /// Opens another pool, whose round trips take `delay` longer. Keep the proxy for as long as the pool.
+    pub(crate) async fn connect_with_delay(
+        &self,
+        connections: u32,
+        delay: Duration,
+    ) -> Result<(DatabaseConnection, Option<Proxy>)> {
+        if delay.is_zero() {
+            return Ok((connect_with(&self.url, connections).await?, None));
+        }
+        let server = self.url.rsplit(['/', '@']).nth(1).and_then(|server| server.rsplit_once(':'));
+        let (host, port) = server.context("a network delay requires a server whose URL has a host and a port")?;
+        let proxy = Proxy::start((host.to_owned(), port.parse()?), delay).await?;
+        let url = self.url.replace(&format!("{host}:{port}"), &format!("127.0.0.1:{}", proxy.port));
+        Ok((connect_with(&url, connections).await?, Some(proxy)))
+    }
+
+    /// Fails unless `rows`, a table with an optional `WHERE` clause, has the expected number of rows.
+    pub(crate) async fn expect_rows(&self, rows: &str, expected: u32) -> Result<()> {
+        let sql = Statement::from_string(self.conn.get_database_backend(), format!("SELECT count(*) FROM {rows}"));
+        let count: i64 = self.conn.query_one_raw(sql).await?.context("query returned no rows")?.try_get_by_index(0)?;
+        ensure!(count == i64::from(expected), "`{rows}` has {count} rows instead of {expected}");
+        Ok(())
     }
 
     /// Creates a database with `lanes` lanes and no inbox tables.

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "brokers")]
 mod brokers;
+mod bulk;
 mod changes;
 mod cleanup;
 mod consumer;
@@ -15,6 +16,7 @@ mod database_transport;
 mod disk;
 mod evolution;
 mod fanout;
+mod features;
 mod growth;
 mod idle;
 mod index;
@@ -26,6 +28,7 @@ mod modify_each;
 mod order;
 mod overhead;
 mod peers;
+mod playlist;
 mod producer;
 mod projection;
 mod proxy;
@@ -64,6 +67,10 @@ enum Suite {
     Peers(peers::PeersArguments),
     /// Measures the throughput of saving rows with events.
     Producer(producer::ProducerArguments),
+    /// Measures the time and the statements of writes of many rows, and the rate of grouped writes.
+    Bulk(bulk::BulkArguments),
+    /// Compares reads, repairs and the command line with handwritten SQL, on small and large inputs.
+    Features(features::FeaturesArguments),
     /// Compares `modify_each` with a handwritten loop, and measures its peak memory use.
     ModifyEach(modify_each::ModifyEachArguments),
     /// Child process of `modify-each`. Prints its peak memory use in kB.
@@ -177,6 +184,8 @@ impl Suite {
         Some(match self {
             Self::Peers(arguments) => (postgres, arguments.options.json),
             Self::Producer(arguments) => (postgres, arguments.options.json),
+            Self::Bulk(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Features(arguments) => (postgres, arguments.options.json),
             Self::ModifyEach(arguments) => (postgres, arguments.options.json),
             Self::Changes(arguments) => (postgres, arguments.options.json),
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
@@ -257,6 +266,8 @@ async fn main() -> anyhow::Result<ExitCode> {
     let result = match suite {
         Suite::Peers(arguments) => peers::run(&arguments).await,
         Suite::Producer(arguments) => producer::run(&arguments).await,
+        Suite::Bulk(arguments) => bulk::run(&arguments).await,
+        Suite::Features(arguments) => features::run(&arguments).await,
         Suite::ModifyEach(arguments) => modify_each::run(&arguments).await,
         Suite::ModifyEachChild { url, rows, by_hand } => modify_each::run_child(&url, rows, by_hand).await,
         Suite::Changes(arguments) => changes::run(&arguments).await,
