@@ -152,7 +152,8 @@ impl Driver {
 
     fn query_own(&mut self, statement: &Statement) -> Result<Vec<Row>, DbErr> {
         let values = bound_values(statement);
-        if !statement.sql.contains("outbox_sequences") {
+        // Only an append needs rows. Timers also query the sequences, to find those that exist.
+        if !statement.sql.contains("outbox_sequences") || statement.sql.starts_with("SELECT j.number") {
             return Ok(Vec::new());
         }
         if statement.db_backend == DbBackend::Postgres {

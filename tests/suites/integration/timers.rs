@@ -61,6 +61,12 @@ pub struct Countdown {
     row: tally::Model,
 }
 
+#[aggregate(name = "hourglass", events(Rang), tenant = false)]
+#[derive(Clone, Debug)]
+pub struct Hourglass {
+    row: tally::Model,
+}
+
 fn rang(number: i64) -> Rang {
     Rang { number, email: "ada@example.com".into() }
 }
@@ -528,6 +534,88 @@ async fn timers_fire_in_due_order_across_pages(db: TestDb) {
     tx.commit().await.unwrap();
     fire(&db).await;
     assert_eq!(logged(&db, "number").await, (0..600).map(|number| (number + 1, number / 100)).collect::<Vec<_>>());
+}
+
+/// Returns the key of each timer with a number from its payload, ordered by that number.
+async fn stored_numbers(db: &TestDb, field: &str) -> Vec<(i64, String)> {
+    let keys = db.texts("SELECT aggregate_key FROM outbox_timers ORDER BY timer_id").await;
+    let payloads = db.texts("SELECT CAST(payload AS text) FROM outbox_timers ORDER BY timer_id").await;
+    let number = |text: &String| serde_json::from_str::<serde_json::Value>(text).unwrap()[field].as_i64().unwrap();
+    let mut stored: Vec<_> = payloads.iter().map(number).zip(keys).collect();
+    stored.sort();
+    stored
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn timers_of_many_roots_change_in_few_statements(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    let (pool, statements) = db.connect_recording().await;
+    let mut tallies: Vec<_> = (0..1_500).map(|id| Tally::open(id, 0)).collect();
+    for (total, tally) in (0..).zip(&mut tallies) {
+        tally.schedule_timer("close", later(), Closed { total });
+    }
+    save_all(&mut tallies, &pool).await.unwrap();
+    let count = statements.try_iter().count();
+    assert!(count < 40, "{count} statements");
+    let expected: Vec<_> = (0..1_500).map(|id| (id, id.to_string())).collect();
+    assert_eq!(stored_numbers(&db, "total").await, expected);
+
+    for (id, tally) in (0..).zip(&mut tallies) {
+        match id % 3 {
+            0 => tally.cancel_timer("close"),
+            1 => tally.cancel_timer("unknown"),
+            _ => tally.schedule_timer("close", later(), Closed { total: id + 2_000 }),
+        };
+    }
+    let saved = save_all(&mut tallies, &pool).await.unwrap();
+    let count = statements.try_iter().filter(|statement| statement.sql.contains(" outbox_")).count();
+    assert!(count < 15, "{count} statements");
+    for (id, saved) in saved.iter().enumerate() {
+        assert_eq!(saved.cancelled_timers.join(","), if id % 3 == 0 { "close" } else { "" }, "{id}");
+    }
+    let kept = (1..1_500).step_by(3).map(|id| (id, id.to_string()));
+    let replaced = (2..1_500).step_by(3).map(|id| (id + 2_000, id.to_string()));
+    assert_eq!(stored_numbers(&db, "total").await, kept.chain(replaced).collect::<Vec<_>>());
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn many_roots_without_a_tenant_replace_their_earlier_timers_in_few_statements(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    let row = |id| tally::Model { id, total: 0, paid: false };
+    let mut countdown = Countdown::new(row(7));
+    countdown.schedule_timer("wake", later(), rang(-1)).schedule_timer("kept", later(), rang(-2));
+    countdown.emit(rang(0)).save(&db.conn).await.unwrap();
+    db.run("DELETE FROM tallies").await;
+    db.run(
+        "UPDATE outbox_timers SET owner = 'hourglass', aggregate_key = 'acme/7', sequence_name = 'hourglass',
+           sequence_id = 'acme/7', aggregate_type = 'hourglass'",
+    )
+    .await;
+    let mut roots: Vec<_> = (0..200).map(|id| Hourglass::new(row(id))).collect();
+    for (id, root) in (0..).zip(&mut roots) {
+        root.emit(rang(id)).schedule_timer("wake", later(), rang(id));
+    }
+    let (pool, statements) = db.connect_recording().await;
+    save_all(&mut roots, &pool).await.unwrap();
+    let count = statements.try_iter().filter(|statement| statement.sql.contains(" outbox_")).count();
+    assert!(count < 25, "{count} statements");
+    let mut expected = vec![(-2, "acme/7".to_owned())];
+    expected.extend((0..200).map(|id| (id, id.to_string())));
+    assert_eq!(stored_numbers(&db, "number").await, expected);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn cancellation_among_many_changes_creates_no_sequence(db: TestDb) {
+    db.create_table(tally::Entity).await;
+    db.run("INSERT INTO tallies (id, total, paid) VALUES (1, 0, false), (2, 0, false)").await;
+    let saved = transact(&db.conn, async |tx: &Tx| {
+        let mut tallies = [Tally::load(tx, 1).await?, Tally::load(tx, 2).await?];
+        tallies[0].cancel_timer("close");
+        tallies[1].schedule_timer("close", later(), Closed { total: 0 });
+        anyhow::Ok(save_all(&mut tallies, tx).await?)
+    });
+    saved.await.unwrap();
+    assert_eq!(db.texts("SELECT sequence_id FROM outbox_sequences").await, ["2"]);
 }
 
 #[databases(sqlite, postgres, extended(mariadb))]

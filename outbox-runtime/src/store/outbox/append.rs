@@ -24,7 +24,10 @@ use serde::Serialize;
 use serde_json::{Serializer, json, ser::Formatter};
 use uuid::Uuid;
 
-use super::lane_hash::lane_hash;
+use super::{
+    lane_hash::lane_hash,
+    lists::{json_lists, json_timestamp},
+};
 use crate::{
     db::{
         Dialect, StoreError, database_error,
@@ -38,8 +41,6 @@ pub(super) const INSERT_SEQUENCE: &str =
     "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence, producer_id)";
 /// The producer ID of a new sequence. An event takes its sequence's ID, which may be that of another outbox.
 pub(super) const OWN_ID: &str = "(SELECT producer_id FROM outbox_meta)";
-/// MySQL closes the connection if a statement exceeds `max_allowed_packet`, which is 16 MiB on MariaDB.
-const MAX_LIST_BYTES: usize = 1 << 20;
 
 /// An event that is ready to be stored.
 #[derive(Clone, Debug)]
@@ -530,44 +531,9 @@ async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[N
     Ok(())
 }
 
-/// Encodes rows as JSON arrays of up to [`MAX_LIST_BYTES`], one per statement. A larger row gets its own array.
-fn json_lists(rows: impl Iterator<Item = serde_json::Value>) -> Vec<Value> {
-    let mut lists: Vec<String> = Vec::new();
-    for row in rows {
-        let row = row.to_string();
-        match lists.last_mut() {
-            Some(list) if list.len() + row.len() + ",]".len() <= MAX_LIST_BYTES => {
-                list.push(',');
-                list.push_str(&row);
-            }
-            _ => lists.push(format!("[{row}")),
-        }
-    }
-    lists.into_iter().map(|list| Value::from(list + "]")).collect()
-}
-
-/// Encodes a timestamp inside a JSON parameter.
-fn json_timestamp(dialect: Dialect, at: DateTime<Utc>) -> serde_json::Value {
-    match dialect {
-        Dialect::MySql => at.format("%Y-%m-%d %H:%M:%S%.6f").to_string().into(),
-        _ => at.timestamp_micros().into(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn lists_stay_within_the_limit_unless_one_row_exceeds_it() {
-        let row = |bytes: usize| json!("x".repeat(bytes));
-        let half = MAX_LIST_BYTES / 2;
-        let lists = json_lists([half - 4, half - 3, 1, MAX_LIST_BYTES, 1, 2].into_iter().map(row));
-        let full = json!([row(half - 4), row(half - 3)]);
-        assert_eq!(full.to_string().len(), MAX_LIST_BYTES);
-        let expected = [full, json!(["x"]), json!([row(MAX_LIST_BYTES)]), json!(["x", "xx"])];
-        assert_eq!(lists, expected.map(|list| Value::from(list.to_string())));
-    }
 
     #[test]
     fn json_has_the_spacing_of_postgres() {

@@ -22,11 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 use uuid::Uuid;
 
 use super::{
     history::sequence_index,
+    lists::{ColumnType, List},
     producer::{SequenceRow, ensure_sequence_sql, lock_sequence},
     repair::audit_entry,
     timers::Owner,
@@ -141,6 +142,48 @@ struct EventToErase {
     repaired: Option<String>,
 }
 
+/// The changes to one page of the log.
+#[derive(Default)]
+struct Rewrites {
+    /// The aggregate's events, including the unchanged ones.
+    event_ids: Vec<Uuid>,
+    /// The ID, payload and headers of each changed event. Null keeps the stored text.
+    events: Vec<[Json; 3]>,
+    /// The ID, payload and reason of each repair.
+    repairs: Vec<[Json; 3]>,
+}
+
+impl Rewrites {
+    /// Erases an event and its repair in memory.
+    fn add(&mut self, row: &EventToErase, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
+        let EventToErase { event_id, ref event_type, schema_version, .. } = *row;
+        let original = parse(&row.payload);
+        let stored = serde_json::from_str::<Headers>(&row.headers).ok();
+        let old_headers = stored.clone().unwrap_or_default();
+        let event = payloads.erase(event_id, event_type, schema_version, &original, &old_headers)?;
+        let new_payload = (event.payload != original).then(|| event.payload.to_string());
+        let mut headers = event.context.headers;
+        if let Some(kind) = &row.kind {
+            let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
+            let repaired_version = row.repaired_version.unwrap_or(schema_version);
+            let mut repaired = None;
+            if let Some(text) = &row.repaired {
+                let erased = payloads.erase(event_id, repaired_type, repaired_version, &parse(text), &old_headers)?;
+                repaired = Some(erased.payload.to_string());
+                // The feed delivers the original and a relay this payload, so a change of either marks the event.
+                headers.extend(erased.context.headers);
+            }
+            self.repairs.push([json!(event_id), json!(repaired), json!(ERASED_TEXT)]);
+        }
+        let new_headers = (stored.as_ref() != Some(&headers)).then(|| json!(headers).to_string());
+        if new_payload.is_some() || new_headers.is_some() {
+            self.events.push([json!(event_id), json!(new_payload), json!(new_headers)]);
+        }
+        self.event_ids.push(event_id);
+        Ok(())
+    }
+}
+
 /// The result of [`AggregateErasure::run`].
 pub(crate) struct Cleared {
     /// The payload of the marker, which the caller must append. `None` if its number could belong to an event of
@@ -194,6 +237,7 @@ impl AggregateErasure<'_> {
         let mut other_tenants = BTreeSet::new();
         loop {
             let rows = self.lock_page(after).await?;
+            let mut rewrites = Rewrites::default();
             for row in &rows {
                 after = row.aggregate_sequence;
                 if let Ok(headers) = serde_json::from_str::<Headers>(&row.headers)
@@ -210,10 +254,10 @@ impl AggregateErasure<'_> {
                     continue;
                 }
                 names.insert(row.aggregate_type.clone());
-                self.erase_event(row, &mut payloads).await?;
-                self.erase_hold(row.event_id).await?;
+                rewrites.add(row, &mut payloads)?;
                 payloads.report.events += 1;
             }
+            self.write(rewrites).await?;
             if rows.len() < PAGE_ROWS {
                 break;
             }
@@ -316,72 +360,73 @@ impl AggregateErasure<'_> {
         self.query(&sql, values).await?.decode()
     }
 
-    async fn erase_event(&self, row: &EventToErase, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
-        let EventToErase { event_id, ref event_type, schema_version, .. } = *row;
-        let id = self.dialect.uuid(event_id);
-        let original = parse(&row.payload);
-        let stored = serde_json::from_str::<Headers>(&row.headers).ok();
-        let old_headers = stored.clone().unwrap_or_default();
-        let event = payloads.erase(event_id, event_type, schema_version, &original, &old_headers)?;
-        let has_new_payload = event.payload != original;
-        let mut headers = event.context.headers;
-        if has_new_payload {
-            let sql = "UPDATE outbox_events SET payload = $2 WHERE event_id = $1";
-            self.execute(sql, vec![id.clone(), event.payload.into()]).await?;
-        }
-        if let Some(kind) = &row.kind {
-            let repaired_type = if kind == "skip" { SKIPPED_EVENT } else { event_type.as_str() };
-            let repaired_version = row.repaired_version.unwrap_or(schema_version);
-            let mut repaired = row.repaired.as_deref().map(parse);
-            if let Some(payload) = &mut repaired {
-                let erased = payloads.erase(event_id, repaired_type, repaired_version, payload, &old_headers)?;
-                *payload = erased.payload;
-                // The feed delivers the original and a relay this payload, so a change of either marks the event.
-                headers.extend(erased.context.headers);
-            }
-            let sql = "UPDATE outbox_repairs SET payload = $2, reason = $3 WHERE event_id = $1";
-            self.execute(sql, vec![id.clone(), repaired.into(), ERASED_TEXT.into()]).await?;
-        }
-        let has_new_headers = stored.as_ref() != Some(&headers);
-        if has_new_headers {
-            let sql = "UPDATE outbox_events SET headers = $2 WHERE event_id = $1";
-            self.execute(sql, vec![id.clone(), json!(headers).into()]).await?;
-        }
+    async fn write(&self, Rewrites { event_ids, events, repairs }: Rewrites) -> Result<(), DbErr> {
+        const PAYLOAD: &str = "COALESCE(j.payload, outbox_events.payload)";
+        const HEADERS: &str = "COALESCE(j.headers, outbox_events.headers)";
+        let size = format!("octet_length({PAYLOAD}::text) + octet_length({HEADERS}::text)");
+        let mut assignments = vec![("payload", PAYLOAD), ("headers", HEADERS)];
         // The other databases generate this column.
-        if self.dialect == Dialect::Postgres && (has_new_payload || has_new_headers) {
-            let sql = "UPDATE outbox_events SET size_bytes = octet_length(payload::text) + octet_length(headers::text)
-                       WHERE event_id = $1";
-            self.execute(sql, vec![id]).await?;
+        if self.dialect == Dialect::Postgres {
+            assignments.push(("size_bytes", size.as_str()));
         }
-        Ok(())
+        let (id, payload) = (("event_id", ColumnType::Uuid), ("payload", ColumnType::Document));
+        let events = List::new(self.dialect, [id, payload, ("headers", ColumnType::Document)], events);
+        events.update(&self.tx, "outbox_events", &["event_id"], &assignments).await?;
+        let repairs = List::new(self.dialect, [id, payload, ("reason", ColumnType::Text)], repairs);
+        let assignments = [("payload", "j.payload"), ("reason", "j.reason")];
+        repairs.update(&self.tx, "outbox_repairs", &["event_id"], &assignments).await?;
+        if event_ids.is_empty() { Ok(()) } else { self.erase_hold(&event_ids).await }
     }
 
     /// Gives each timer a new ID, so that an attempt that has just failed cannot store its error.
     async fn erase_timers(&self, payloads: &mut Payloads<'_>) -> Result<(), EraseFailure> {
-        const FILTER: &str = "owner = $1 AND aggregate_key = $2";
+        const COLUMNS: [(&str, ColumnType); 6] = [
+            ("owner", ColumnType::Text),
+            ("aggregate_key", ColumnType::Text),
+            ("name", ColumnType::Text),
+            ("timer_id", ColumnType::Uuid),
+            ("payload", ColumnType::Document),
+            ("headers", ColumnType::Document),
+        ];
+        const ASSIGNMENTS: [(&str, &str); 4] =
+            [("timer_id", "j.timer_id"), ("payload", "j.payload"), ("headers", "j.headers"), ("last_error", "NULL")];
         let tenant: Headers = self.tenant.iter().map(|tenant| (TENANT_HEADER.to_owned(), tenant.clone())).collect();
         let key = with_tenant_prefix(&self.aggregate_id, &tenant).into_owned();
         let [payload, headers] = ["payload", "headers"].map(|column| as_text(self.dialect, column));
         let select = format!(
             "SELECT timer_id, name, event_type, schema_version, {payload} AS payload, {headers} AS headers
-             FROM outbox_timers WHERE {FILTER} AND aggregate_id = $3 {}",
+             FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 AND aggregate_id = $3 AND name > $4
+             ORDER BY name LIMIT {PAGE_ROWS} {}",
             self.dialect.for_update()
         );
-        let update = format!(
-            "UPDATE outbox_timers SET timer_id = $4, payload = $5, headers = $6, last_error = NULL
-             WHERE {FILTER} AND name = $3"
-        );
-        for key in Owner::new(self.aggregate_type, self.sequence_name, key).keys() {
-            let selection: Vec<Value> = key.iter().cloned().chain([Value::from(&self.aggregate_id)]).collect();
-            for row in self.query(&select, selection).await?.decode::<TimerToErase>()? {
-                let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
-                let original = parse(&row.payload);
-                let event = payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;
-                let payload = event.payload;
-                let headers = event.context.headers;
-                let values =
-                    [row.name.into(), self.dialect.uuid(Uuid::now_v7()), payload.into(), json!(headers).into()];
-                self.execute(&update, key.iter().cloned().chain(values).collect()).await?;
+        let owner = Owner::new(self.aggregate_type, self.sequence_name, key);
+        for place in owner.places() {
+            let mut after = String::new();
+            loop {
+                let values = [place.owner, place.key, self.aggregate_id.as_str(), after.as_str()].map(Value::from);
+                let rows = self.query(&select, values.into()).await?.decode::<TimerToErase>()?;
+                let is_last = rows.len() < PAGE_ROWS;
+                let mut erased = Vec::new();
+                for row in rows {
+                    let headers: Headers = serde_json::from_str(&row.headers).unwrap_or_else(|_| tenant.clone());
+                    let original = parse(&row.payload);
+                    let event =
+                        payloads.erase(row.timer_id, &row.event_type, row.schema_version, &original, &headers)?;
+                    erased.push([
+                        json!(place.owner),
+                        json!(place.key),
+                        json!(row.name),
+                        json!(Uuid::now_v7()),
+                        json!(event.payload.to_string()),
+                        json!(json!(event.context.headers).to_string()),
+                    ]);
+                    after = row.name;
+                }
+                let list = List::new(self.dialect, COLUMNS, erased);
+                list.update(&self.tx, "outbox_timers", &["owner", "aggregate_key", "name"], &ASSIGNMENTS).await?;
+                if is_last {
+                    break;
+                }
             }
         }
         Ok(())
@@ -389,14 +434,17 @@ impl AggregateErasure<'_> {
 
     /// Does not query the hold first. On MySQL, a plain read could miss it, and a locking read would also lock a hold
     /// that has nothing to erase.
-    async fn erase_hold(&self, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "UPDATE outbox_holds SET last_error = $4, error_group = $5
-                   WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND last_error IS NOT NULL";
+    async fn erase_hold(&self, event_ids: &[Uuid]) -> Result<(), DbErr> {
+        let sql = format!(
+            "UPDATE outbox_holds SET last_error = $4, error_group = $5
+             WHERE sequence_name = $1 AND sequence_id = $2 AND {} AND last_error IS NOT NULL",
+            self.dialect.in_list("event_id", "$3")
+        );
         let name = self.sequence_name;
         let id = &self.sequence_id;
-        let event_id = self.dialect.uuid(event_id);
+        let event_ids = self.dialect.uuids(event_ids);
         let group = error_group(ERASED_TEXT);
-        self.execute(sql, vec![name.into(), id.into(), event_id, ERASED_TEXT.into(), group.into()]).await
+        self.execute(&sql, vec![name.into(), id.into(), event_ids, ERASED_TEXT.into(), group.into()]).await
     }
 
     /// Clears the reasons of repairs, which may quote an error. The entries outlive their events.

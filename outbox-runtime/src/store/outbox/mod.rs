@@ -68,6 +68,7 @@ pub(crate) mod idempotency;
 pub(crate) mod lane_hash;
 #[cfg(feature = "relay")]
 pub(crate) mod lanes;
+mod lists;
 pub(crate) mod local_types;
 pub(crate) mod log;
 pub(crate) mod names;
@@ -84,6 +85,8 @@ pub(crate) mod route;
 pub(crate) mod search;
 pub(crate) mod secrets;
 pub(crate) mod segments;
+mod sequence_locks;
 pub(crate) mod subscriptions;
 pub(crate) mod tenants;
+mod timer_writes;
 pub(crate) mod timers;

@@ -14,7 +14,7 @@ use super::{
     append::{NewEvent, append},
     firing::{IfLocked, is_lock_timeout, lock_sequences},
     log::header_value,
-    timers::upsert_sequence_sql,
+    sequence_locks::upsert_sequence_sql,
 };
 use crate::{
     db::{

@@ -13,17 +13,23 @@ use std::{
 };
 
 use sea_orm::{ConnectionTrait, DbErr, Value};
+use serde_json::json;
 
-use super::append::dialect_of;
+use super::{
+    append::dialect_of,
+    lists::{ColumnType, List},
+};
 use crate::{
     db::{Decode as _, Dialect, Params},
     event::headers::{tenant_of, tenant_prefix},
 };
 
-/// With more tenants, a scan replaces the lookups.
+/// With more tenants, or more pairs of a tenant and an ID, a scan replaces the lookups.
 const MAX_TENANTS: usize = 10_000;
 /// Limits the number of lists for text IDs.
 const MAX_SLASHES: usize = 4;
+/// Keeps the parameter of a scan within the size of a MySQL packet.
+const MAX_SCANNED_IDS: usize = 2_048;
 
 /// The producer ID, the table, the name within it, and the number of slashes in an ID.
 type ListKey = (String, &'static str, String, usize);
@@ -78,6 +84,58 @@ pub(super) async fn with_timers(
     TIMERS.find(db, owner, id, search, "k.aggregate_id = $2").await
 }
 
+/// Returns the ID and key of each timer with this `owner` that one of `ids` has under a remembered tenant.
+pub(super) async fn timer_keys(
+    db: &impl ConnectionTrait,
+    owner: &str,
+    ids: &BTreeSet<&str>,
+) -> Result<Vec<(String, String)>, DbErr> {
+    const SELECT: &str = "SELECT outbox_timers.aggregate_id, outbox_timers.aggregate_key FROM";
+    let dialect = dialect_of(db)?;
+    let mut groups = BTreeMap::<usize, Vec<&str>>::new();
+    for &id in ids {
+        groups.entry(count_slashes(id)).or_default().push(id);
+    }
+    let mut found = Vec::<(String, String)>::new();
+    for (slashes, ids) in groups {
+        let known = TIMERS.tenants(db, owner, slashes).await?;
+        if known.len().saturating_mul(ids.len()) <= MAX_TENANTS {
+            let list = candidates(dialect, owner, &known, &ids);
+            let sql = format!("{SELECT} {}", list.join(TIMERS.table, &["owner", "aggregate_key", "aggregate_id"]));
+            found.extend(list.query::<(String, String)>(db, &sql).await?);
+            continue;
+        }
+        let is_listed = dialect.in_list("aggregate_id", "$2");
+        let sql = format!("{SELECT} outbox_timers WHERE owner = $1 {} AND {is_listed}", TIMERS.filter);
+        for page in ids.chunks(MAX_SCANNED_IDS) {
+            let values = [Value::from(owner), dialect.list(page.iter().map(|&id| id.to_owned()))];
+            found.extend(db.query_all_raw(dialect.statement(&sql, values)).await?.decode::<(String, String)>()?);
+        }
+    }
+    found.retain(|(id, key)| tenant_in(key, id).is_some());
+    Ok(found)
+}
+
+/// Lists the key that each of `ids` would have under each of the escaped `tenants`.
+fn candidates(dialect: Dialect, owner: &str, tenants: &[String], ids: &[&str]) -> List {
+    let columns = ["owner", "aggregate_key", "aggregate_id"].map(|name| (name, ColumnType::Text));
+    let rows = tenants
+        .iter()
+        .flat_map(|tenant| ids.iter().map(move |id| [json!(owner), json!(format!("{tenant}/{id}")), json!(id)]));
+    List::new(dialect, columns, rows)
+}
+
+/// Returns the tenant under which `id` has `key`. A scan also finds the ID `a/42` of `acme`, whose prefix is not a
+/// tenant's.
+fn tenant_in(key: &str, id: &str) -> Option<String> {
+    tenant_of(key, id).filter(|tenant| tenant_prefix(tenant) + id == key)
+}
+
+/// The first part of a composite key is not a tenant, so IDs with different counts have different lists of tenants.
+fn count_slashes(id: &str) -> usize {
+    id.matches('/').count().min(MAX_SLASHES)
+}
+
 /// Returns whether `outbox_aggregates` requires a tenant for this type, or `None` if it lacks the type.
 pub(crate) async fn is_required(db: &impl ConnectionTrait, aggregate_type: &str) -> Result<Option<bool>, DbErr> {
     let sql = "SELECT requires_tenant FROM outbox_aggregates WHERE aggregate_type = $1";
@@ -97,7 +155,11 @@ impl Keys {
     ) -> Result<BTreeSet<String>, DbErr> {
         let dialect = dialect_of(db)?;
         let Self { table, name: name_column, key, .. } = self;
-        let known = if search == TenantSearch::Remembered { Some(self.tenants(db, name, id).await?) } else { None };
+        let known = if search == TenantSearch::Remembered {
+            Some(self.tenants(db, name, count_slashes(id)).await?)
+        } else {
+            None
+        };
         let mut params = Params(vec![name.into(), id.into()]);
         let selection = match known.filter(|known| known.len() <= MAX_TENANTS) {
             Some(known) if known.is_empty() => return Ok(BTreeSet::new()),
@@ -117,19 +179,15 @@ impl Keys {
         };
         let sql = format!("SELECT k.{key} FROM {table} k WHERE k.{name_column} = $1 AND {selection} AND {condition}");
         let keys = db.query_all_raw(dialect.statement(sql, params.0)).await?.decode::<String>()?;
-        // The scan also returns the ID `a/42` of `acme`, whose prefix is not a tenant's.
-        let tenant = |key: &String| tenant_of(key, id).filter(|tenant| tenant_prefix(tenant) + id == *key);
-        Ok(keys.iter().filter_map(tenant).collect())
+        Ok(keys.iter().filter_map(|key| tenant_in(key, id)).collect())
     }
 
-    /// Returns the escaped tenants that may have IDs like `id`, up to one more than [`MAX_TENANTS`].
-    async fn tenants(self, db: &impl ConnectionTrait, name: &str, id: &str) -> Result<Arc<[String]>, DbErr> {
+    /// Returns the escaped tenants that may have IDs with this many `slashes`, up to one more than [`MAX_TENANTS`].
+    async fn tenants(self, db: &impl ConnectionTrait, name: &str, slashes: usize) -> Result<Arc<[String]>, DbErr> {
         let dialect = dialect_of(db)?;
         let Self { table, name: name_column, key, filter } = self;
         let producer = db.query_one_raw(dialect.statement("SELECT producer_id FROM outbox_meta", [])).await?;
         let Some(producer) = producer.decode::<String>()? else { return Ok(Arc::default()) };
-        // The first part of a composite key is not a tenant.
-        let slashes = id.matches('/').count().min(MAX_SLASHES);
         let list = (producer, table, name.to_owned(), slashes);
         let known = TENANTS.lock().unwrap_or_else(PoisonError::into_inner).get(&list).cloned();
         if let Some(known) = known {

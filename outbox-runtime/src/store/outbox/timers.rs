@@ -3,18 +3,19 @@
 //! A transaction that needs both locks takes the sequence's before the timer's. Every timer has a sequence row, so that
 //! lock also orders a timer against an erasure or a move of its aggregate.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
-use serde_json::json;
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult};
 use uuid::Uuid;
 
+pub(crate) use super::timer_writes::NewTimer;
 use super::{
-    append::{INSERT_SEQUENCE, NewEvent, OWN_ID, dialect_of},
-    producer::ensure_sequence_sql,
+    append::dialect_of,
     repair::audit_entry,
+    sequence_locks::{Lock, Sequence, lock_all},
     tenants::{self, TenantSearch},
+    timer_writes::{self, Place, Scheduled, Selection},
 };
 use crate::{
     db::{Decode as _, Dialect, FromRow, Params, Row as _, StoreError, autocommit, execute_audited},
@@ -30,11 +31,6 @@ const SELECT: &str = "SELECT timer_id, owner, name, aggregate_type, aggregate_id
 /// Excludes the timers of recurring events. Without statistics, PostgreSQL would expect few rows to match
 /// `recurs_after IS NULL`, and sort them instead of following an index.
 pub(crate) const NOT_RECURRING: &str = "length(owner) <> 0";
-
-/// Locks a sequence, and violates its constraint if it has moved. Unlike a plain lock, an update makes PostgreSQL fail
-/// a transaction whose snapshot would hide the changed timers.
-const TOUCH_SEQUENCE: &str =
-    "last_sequence = outbox_sequences.last_sequence + CASE WHEN outbox_sequences.moved_after IS NULL THEN 0 ELSE 1 END";
 
 /// A saved timer that has not fired.
 #[derive(Clone, Debug, PartialEq, Eq, FromRow)]
@@ -107,39 +103,36 @@ impl Owner {
         Ok(found)
     }
 
-    /// Returns the owners of the timers that were scheduled before the aggregate had `tenant = false`, in lock order.
-    async fn earlier(&self, tx: &impl ConnectionTrait) -> Result<Vec<Self>, DbErr> {
-        if self.id.is_none() {
-            return Ok(Vec::new());
-        }
-        let found = self.tenants(tx, TenantSearch::Remembered).await?;
-        Ok(found.iter().map(|tenant| Self { key: tenant_prefix(tenant) + &self.key, ..self.clone() }).collect())
+    fn sequence(&self) -> Sequence<'_> {
+        (&self.sequence_name, sequence_id(&self.sequence_name, &self.key))
     }
 
-    /// Returns the condition for its timers with one of its [`keys`](Self::keys), and with `name` if there is one.
-    fn condition(&self, key: [Value; 2], name: Option<&String>) -> (String, Vec<Value>) {
-        let mut params = Params(key.into());
-        let name = params.and("name =", name);
-        let id = params.and("aggregate_id =", self.id.as_ref());
-        (format!("owner = $1 AND aggregate_key = $2{name}{id}"), params.0)
-    }
-
-    fn sequence(&self) -> [Value; 2] {
-        [self.sequence_name.as_str(), sequence_id(&self.sequence_name, &self.key)].map(Value::from)
-    }
-
-    /// Returns each pair of `owner` and `aggregate_key`.
-    pub(super) fn keys(&self) -> Vec<[Value; 2]> {
-        self.names.iter().map(|name| [name.into(), (&self.key).into()]).collect()
+    /// Returns the places of its timers. New timers get the first.
+    pub(super) fn places(&self) -> Vec<Place<'_>> {
+        self.names.iter().map(|owner| Place { owner, key: &self.key, id: self.id.as_deref() }).collect()
     }
 }
 
-#[derive(Clone, Debug)]
-pub(crate) struct NewTimer {
-    pub(crate) name: String,
-    pub(crate) due_at: DateTime<Utc>,
-    /// Firing gives the event a new ID and time.
-    pub(crate) event: NewEvent,
+/// Returns, for each of `owners`, the owners of the timers that it scheduled before it had `tenant = false`.
+async fn earlier_owners(tx: &impl ConnectionTrait, owners: &[&Owner]) -> Result<Vec<Vec<Owner>>, DbErr> {
+    let mut ids = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for owner in owners {
+        let Some(id) = &owner.id else { continue };
+        for name in &owner.names {
+            ids.entry(name).or_default().insert(id);
+        }
+    }
+    let mut keys = BTreeMap::<String, BTreeSet<String>>::new();
+    for (name, ids) in &ids {
+        for (id, key) in tenants::timer_keys(tx, name, ids).await? {
+            keys.entry(id).or_default().insert(key);
+        }
+    }
+    let earlier = owners.iter().map(|&owner| {
+        let keys = owner.id.as_ref().and_then(|id| keys.get(id)).into_iter().flatten();
+        keys.map(|key| Owner { key: key.clone(), ..owner.clone() }).collect()
+    });
+    Ok(earlier.collect())
 }
 
 #[derive(Clone, Debug)]
@@ -151,107 +144,108 @@ pub(crate) enum TimerChange {
     CancelAll,
 }
 
-/// Returns the statement that creates or locks the sequence with the name `$1` and the ID `$2`.
-pub(super) fn upsert_sequence_sql(dialect: Dialect) -> String {
-    let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
-    format!("{INSERT_SEQUENCE} VALUES ($1, $2, 0, {OWN_ID}) {on_conflict} {TOUCH_SEQUENCE}")
-}
-
-/// Applies `change`, and returns whether it has cancelled a timer.
-pub(crate) async fn apply(tx: &impl ConnectionTrait, owner: &Owner, change: &TimerChange) -> Result<bool, DbErr> {
-    let mut has_cancelled = apply_to(tx, owner, change).await?;
-    for earlier in owner.earlier(tx).await? {
-        let cancellation = match change {
-            TimerChange::Schedule(timer) => TimerChange::Cancel(timer.name.clone()),
-            cancellation => cancellation.clone(),
-        };
-        has_cancelled |= apply_to(tx, &earlier, &cancellation).await?;
-    }
-    Ok(has_cancelled)
-}
-
-async fn apply_to(tx: &impl ConnectionTrait, owner: &Owner, change: &TimerChange) -> Result<bool, DbErr> {
-    let dialect = dialect_of(tx)?;
-    let update = |set| format!("UPDATE outbox_sequences SET {set} WHERE sequence_name = $1 AND sequence_id = $2");
-    let (lock, name) = match change {
-        TimerChange::Schedule(timer) => (upsert_sequence_sql(dialect), Some(&timer.name)),
-        TimerChange::Cancel(name) => (update(TOUCH_SEQUENCE), Some(name)),
-        TimerChange::CancelAll => (ensure_sequence_sql(dialect), None),
-    };
-    tx.execute_raw(dialect.statement(lock, owner.sequence())).await?;
-    let mut keys = owner.keys().into_iter();
-    if let TimerChange::Schedule(timer) = change
-        && let Some(key) = keys.next()
-    {
-        if let Some(id) = owner.id.as_ref().filter(|id| id.contains('/')) {
-            check_unused(tx, dialect, key.clone(), &timer.name, id).await?;
+impl TimerChange {
+    /// Returns the timer's name, unless the change concerns all timers.
+    fn name(&self) -> Option<&str> {
+        match self {
+            Self::Schedule(timer) => Some(&timer.name),
+            Self::Cancel(name) => Some(name),
+            Self::CancelAll => None,
         }
-        upsert(tx, dialect, key, owner.sequence(), timer).await?;
     }
-    let mut deleted = 0;
-    for key in keys {
-        let (condition, values) = owner.condition(key, name);
-        let statement = dialect.statement(format!("DELETE FROM outbox_timers WHERE {condition}"), values);
-        deleted += tx.execute_raw(statement).await?.rows_affected();
+
+    /// Returns the lock for the aggregate's own sequence, or else for an earlier one, where it only cancels.
+    fn lock(&self, is_own: bool) -> Lock {
+        match self {
+            Self::Schedule(_) => Lock { creates_missing: is_own, refuses_moved: true },
+            Self::Cancel(_) => Lock { creates_missing: false, refuses_moved: true },
+            Self::CancelAll => Lock { creates_missing: true, refuses_moved: false },
+        }
     }
-    Ok(deleted > 0)
 }
 
-/// Fails if a timer of the text ID `acme/1` would replace one that the ID `1` has under the tenant `acme`.
-async fn check_unused(
-    tx: &impl ConnectionTrait,
-    dialect: Dialect,
-    [owner, key]: [Value; 2],
-    name: &str,
-    id: &str,
-) -> Result<(), DbErr> {
-    let sql =
-        "SELECT 1 FROM outbox_timers WHERE owner = $1 AND aggregate_key = $2 AND name = $3 AND aggregate_id <> $4";
-    if tx.query_one_raw(dialect.statement(sql, [owner, key, name.into(), id.into()])).await?.is_none() {
-        return Ok(());
-    }
-    Err(DbErr::Custom(format!(
-        "cannot schedule timer `{name}`: it would replace a timer that another ID has under a tenant; schedule that \
-         one again first"
-    )))
+/// The rows that one change writes.
+struct Step<'a> {
+    stores: Option<Scheduled<'a>>,
+    deletes: Vec<Selection<'a>>,
 }
 
-async fn upsert(
-    tx: &impl ConnectionTrait,
-    dialect: Dialect,
-    key: [Value; 2],
-    sequence: [Value; 2],
-    NewTimer { name, due_at, event }: &NewTimer,
-) -> Result<(), DbErr> {
-    let mut params = Params::default();
-    let [key, sequence] = [key, sequence].map(|pair| pair.map(|value| params.bind(value)).join(", "));
-    let name = params.bind(name);
-    let timer_id = params.bind(dialect.uuid(Uuid::now_v7()));
-    let due_at = params.bind(dialect.timestamp(*due_at));
-    let aggregate_type = params.bind(event.aggregate_type);
-    let aggregate_id = params.bind(&event.aggregate_id);
-    let event_type = params.bind(event.event_type);
-    let version = params.bind(i32::from(event.schema_version));
-    let payload = params.bind(event.payload.clone());
-    let headers = params.bind(json!(event.headers));
-    let into = format!(
-        "INTO outbox_timers (owner, aggregate_key, sequence_name, sequence_id, name, timer_id, due_at, fire_at,
-           aggregate_type, aggregate_id, event_type, schema_version, payload, headers)
-         VALUES ({key}, {sequence}, {name}, {timer_id}, {due_at}, {due_at},
-           {aggregate_type}, {aggregate_id}, {event_type}, {version}, {payload}, {headers})"
-    );
-    // `Dialect::upsert` would require the privilege to read payloads.
-    let sql = if dialect == Dialect::Postgres {
-        format!(
-            "INSERT {into} ON CONFLICT (owner, aggregate_key, name) DO UPDATE SET
-               timer_id = {timer_id}, due_at = {due_at}, fire_at = {due_at}, aggregate_type = {aggregate_type},
-               aggregate_id = {aggregate_id}, event_type = {event_type}, schema_version = {version},
-               payload = {payload}, headers = {headers}, last_error = NULL"
-        )
+impl<'a> Step<'a> {
+    fn new(owner: &'a Owner, change: &'a TimerChange, earlier: &'a [Owner]) -> Self {
+        let mut places = owner.places().into_iter();
+        let stores = match change {
+            TimerChange::Schedule(timer) => {
+                places.next().map(|place| Scheduled { place, sequence: owner.sequence(), timer })
+            }
+            TimerChange::Cancel(_) | TimerChange::CancelAll => None,
+        };
+        let places = places.chain(earlier.iter().flat_map(Owner::places));
+        Self { stores, deletes: places.map(|place| (place, change.name())).collect() }
+    }
+}
+
+/// Applies `changes`, which belong to one aggregate type, as if one by one. Returns whether each has cancelled a timer.
+///
+/// This first deletes every stored timer that any change cancels, and then stores the new timers that remain.
+pub(crate) async fn apply_all(tx: &impl ConnectionTrait, changes: &[(Owner, TimerChange)]) -> Result<Vec<bool>, DbErr> {
+    if changes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let dialect = dialect_of(tx)?;
+    let locks = changes.iter().map(|(owner, change)| (owner.sequence(), change.lock(true))).collect();
+    lock_all(tx, dialect, locks).await?;
+    let owners: Vec<&Owner> = changes.iter().map(|(owner, _)| owner).collect();
+    let earlier = earlier_owners(tx, &owners).await?;
+    let mut locks = Vec::new();
+    let mut steps = Vec::new();
+    for ((owner, change), earlier) in changes.iter().zip(&earlier) {
+        locks.extend(earlier.iter().map(|owner| (owner.sequence(), change.lock(false))));
+        steps.push(Step::new(owner, change, earlier));
+    }
+    lock_all(tx, dialect, locks).await?;
+
+    let selections: Vec<Selection<'_>> = steps.iter().flat_map(|step| &step.deletes).copied().collect();
+    let scheduled: Vec<Scheduled<'_>> = steps.iter().filter_map(|step| step.stores).collect();
+    // The row count gives the result of a single change, which saves a query.
+    let (results, remaining) = if steps.len() == 1 {
+        (vec![timer_writes::delete(tx, dialect, &selections).await?], scheduled.clone())
     } else {
-        format!("REPLACE {into}")
+        let stored = timer_writes::lock(tx, dialect, &selections).await?;
+        if !stored.is_empty() {
+            timer_writes::delete(tx, dialect, &selections).await?;
+        }
+        simulate(&steps, &stored)
     };
-    tx.execute_raw(dialect.statement(sql, params.0)).await.map(drop)
+    timer_writes::check_unused(tx, dialect, &scheduled).await?;
+    timer_writes::upsert(tx, dialect, &remaining).await?;
+    Ok(results)
+}
+
+/// Applies `steps` to the `stored` timers in memory. Returns whether each has deleted a timer, and the new timers that
+/// remain. Those keep their order, because timers with the same due time fire in the order of their IDs.
+fn simulate<'a>(steps: &[Step<'a>], stored: &[(Place<'a>, String)]) -> (Vec<bool>, Vec<Scheduled<'a>>) {
+    // A new timer has the number of its step.
+    let mut timers = BTreeMap::<Place<'a>, BTreeMap<&str, Option<usize>>>::new();
+    for (place, name) in stored {
+        timers.entry(*place).or_default().insert(name, None);
+    }
+    let mut results = Vec::with_capacity(steps.len());
+    for (number, step) in steps.iter().enumerate() {
+        if let Some(new) = step.stores {
+            timers.entry(new.place).or_default().insert(&new.timer.name, Some(number));
+        }
+        let mut has_deleted = false;
+        for &(place, name) in &step.deletes {
+            let Some(named) = timers.get_mut(&place) else { continue };
+            has_deleted |= match name {
+                Some(name) => named.remove(name).is_some(),
+                None => !std::mem::take(named).is_empty(),
+            };
+        }
+        results.push(has_deleted);
+    }
+    let remaining: BTreeSet<usize> = timers.into_values().flat_map(BTreeMap::into_values).flatten().collect();
+    (results, remaining.into_iter().filter_map(|number| steps.get(number)?.stores).collect())
 }
 
 /// Returns an aggregate's timers, earliest first. `lock` is the query's locking clause, or empty.
@@ -260,11 +254,14 @@ pub(crate) async fn of_owner(tx: &impl ConnectionTrait, owner: &Owner, lock: &st
     let mut timers = Vec::<Timer>::new();
     // A writer may not read errors, which can quote payloads.
     let select = format!("{SELECT}, NULL AS last_error FROM outbox_timers");
-    let mut keys = owner.keys();
-    keys.extend(owner.earlier(tx).await?.iter().flat_map(Owner::keys));
-    for key in keys {
-        let (condition, values) = owner.condition(key, None);
-        let statement = dialect.statement(format!("{select} WHERE {condition} {lock}"), values);
+    let earlier = earlier_owners(tx, &[owner]).await?;
+    let mut places = owner.places();
+    places.extend(earlier.iter().flatten().flat_map(Owner::places));
+    for place in places {
+        let mut params = Params(vec![place.owner.into(), place.key.into()]);
+        let id = params.and("aggregate_id =", place.id);
+        let statement =
+            dialect.statement(format!("{select} WHERE owner = $1 AND aggregate_key = $2{id} {lock}"), params.0);
         timers.extend(tx.query_all_raw(statement).await?.decode::<Timer>()?);
     }
     timers.sort_by_key(|timer| (timer.due_at, timer.timer_id));
@@ -335,4 +332,48 @@ pub(crate) async fn intervene(
         .value("aggregate_id", timer.aggregate_id)
         .value("event_type", timer.event_type);
     execute_audited(db, vec![dialect.statement(format!("{change} WHERE timer_id = $1"), [id])], entry.build("")).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{event::Headers, store::outbox::append::NewEvent};
+
+    fn schedule(name: &str) -> TimerChange {
+        let event = NewEvent {
+            event_id: Uuid::nil(),
+            sequence_name: "alarm",
+            aggregate_type: "alarm",
+            aggregate_id: "1".into(),
+            event_type: "alarm.rang",
+            schema_version: 1,
+            payload: serde_json::Value::Null,
+            headers: Headers::default(),
+            occurred_at: DateTime::UNIX_EPOCH,
+        };
+        TimerChange::Schedule(Box::new(NewTimer { name: name.into(), due_at: DateTime::UNIX_EPOCH, event }))
+    }
+
+    #[test]
+    fn each_change_sees_the_earlier_ones() {
+        let owner = Owner { sequence_name: "alarm".into(), names: vec!["alarm".into()], key: "1".into(), id: None };
+        let cancel = |name: &str| TimerChange::Cancel(name.into());
+        let changes = [
+            (cancel("stored"), true),
+            (cancel("stored"), false),
+            (schedule("a"), false),
+            (cancel("a"), true),
+            (TimerChange::CancelAll, false),
+            (schedule("b"), false),
+            (TimerChange::CancelAll, true),
+            (schedule("c"), false),
+            (schedule("d"), false),
+            (schedule("c"), false),
+        ];
+        let steps: Vec<_> = changes.iter().map(|(change, _)| Step::new(&owner, change, &[])).collect();
+        let stored = [(Place { owner: "alarm", key: "1", id: None }, "stored".to_owned())];
+        let (results, remaining) = simulate(&steps, &stored);
+        assert_eq!(results, changes.iter().map(|(_, result)| *result).collect::<Vec<_>>());
+        assert_eq!(remaining.iter().map(|new| new.timer.name.as_str()).collect::<Vec<_>>(), ["d", "c"]);
+    }
 }

@@ -1,9 +1,13 @@
-//! Erasing a root whose row predates the library, and therefore has no sequence.
+//! Erasing a root whose row predates the library and has no sequence, and an aggregate with a long history.
 
-use outbox_runtime::prelude::*;
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{aggregate::NotCancelSafe, prelude::*};
 use outbox_test_support::{
     TestDb,
-    fixtures::tally::{self, Tally},
+    fixtures::{
+        journal::{Sale, Sold},
+        tally::{self, Tally},
+    },
 };
 use sea_orm::EntityTrait as _;
 
@@ -77,4 +81,60 @@ async fn row_that_sql_has_deleted_gets_a_marker(db: TestDb) {
     insert_tally(&db, 1).await;
     run(&db, 1, &[Step::DeleteBySql, Step::Erase]).await;
     assert_eq!(db.texts("SELECT event_type FROM outbox_events").await, ["outbox.erased"]);
+}
+
+fn sold() -> Sold {
+    Sold { buyer: "ada".into() }
+}
+
+/// Erases the first sale, and returns the number of its events and the number of statements.
+async fn erase_sale(db: &TestDb) -> (u64, usize) {
+    let (pool, statements) = db.connect_recording().await;
+    let erasure = transact(&pool, async |tx: &Tx| anyhow::Ok(Sale::erase(tx, 1).await?)).await.unwrap();
+    (erasure.events, statements.try_iter().count())
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn long_history_is_erased_in_a_few_statements_per_page(db: TestDb) {
+    let tx = db.begin().await;
+    let ids = std::iter::repeat_n(1_i64, 3_000).chain([2]);
+    Sale::append_all(&NotCancelSafe(&tx), ids.map(|id| (id, sold()))).await.unwrap();
+    tx.commit().await.unwrap();
+    db.run(
+        r#"INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason)
+           SELECT event_id, 'replace', '{"buyer": "ada"}', 1, 'ops', 'ada' FROM outbox_events
+           WHERE aggregate_sequence BETWEEN 151 AND 300"#,
+    )
+    .await;
+    db.run(
+        "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, last_error)
+         SELECT sequence_name, sequence_id, 0, event_id, aggregate_sequence, 'quarantined', 'ada' FROM outbox_events
+         WHERE aggregate_sequence = 250",
+    )
+    .await;
+
+    let (events, statements) = erase_sale(&db).await;
+    assert_eq!(events, 3_000);
+    assert!(statements < 200, "{statements} statements");
+    let log = db.log().await;
+    let buyers: Vec<_> = log.iter().map(|event| event.payload["buyer"].as_str()).collect();
+    assert_eq!(buyers, [vec![Some(""); 3_000], vec![None, Some("ada")]].concat());
+    let erased = "SELECT count(*) FROM outbox_repairs
+                  WHERE reason = '[erased]' AND REPLACE(CAST(payload AS text), ' ', '') LIKE '%:\"\"}'";
+    assert_eq!(db.count(erased).await, 150);
+    assert_eq!(db.texts("SELECT last_error FROM outbox_holds").await, ["[erased]"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn many_timers_are_erased_in_a_few_statements_per_page(db: TestDb) {
+    let tx = db.begin().await;
+    let due_at = Utc::now() + TimeDelta::days(1);
+    for number in 0..250 {
+        Sale::schedule_timer_for(&NotCancelSafe(&tx), 1_i64, &number.to_string(), due_at, sold()).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+    let (_, statements) = erase_sale(&db).await;
+    assert!(statements < 40, "{statements} statements");
+    let intact = "SELECT count(*) FROM outbox_timers WHERE CAST(payload AS text) LIKE '%ada%'";
+    assert_eq!((db.rows("outbox_timers").await, db.count(intact).await), (250, 0));
 }
