@@ -139,7 +139,7 @@ pub mod __private;
 pub use admin::migrations::{MigrateOptions, migrate};
 #[cfg(feature = "_database")]
 #[doc(inline)]
-pub use aggregate::{transact, transact_once, transact_once_with, transact_with};
+pub use aggregate::{group_writes, transact, transact_once, transact_once_with, transact_with};
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
 pub use clock::now;

@@ -549,7 +549,8 @@ stage_benchmarks() {
   require_services
   require_kafka
   for suite in producer verify relay latency growth consumer saga stream upcast brokers database-transport dashboard \
-    sample overhead memory modify-each changes index timers test-clock projection isolation fanout idle; do
+    sample overhead memory modify-each changes index timers test-clock projection isolation fanout idle bulk \
+    features; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

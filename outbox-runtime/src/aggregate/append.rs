@@ -13,10 +13,11 @@ use super::{
     erase::{EraseRequest, Erasure, erase_aggregate},
     error::SaveError,
     key,
+    outgoing::{StoredEvent, append_events, build_events, check_may_append},
     pending::{PendingEvent, PendingTimer},
     placeholder::Placeholders,
     root::Aggregate,
-    save::{SaveFuture, StoredEvent, append_events, build_events, check_may_append},
+    save::SaveFuture,
     save_transaction::{self, EventIds, SaveFailure},
     timers,
 };

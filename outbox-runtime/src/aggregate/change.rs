@@ -4,10 +4,16 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use sea_orm::{ConnectionTrait as _, DbBackend};
 
 use super::{
     ConnectionKind,
+    bulk::{
+        connection::RowConnection,
+        hooks::{RowWrite, write_all, write_one},
+        request::Action,
+    },
     changes::diff::Transition,
     children::{
         ignored,
@@ -23,7 +29,7 @@ use super::{
     pending::Queue,
     placeholder::Placeholders,
     root::AnyRoot,
-    row::{RowWriter, VersionCheck, WriteOutcome, delete_row},
+    row::{Fields, RowWriter, WriteOutcome},
     save_transaction::SaveFailure,
     state::State,
     stored::{Written, WrittenRow},
@@ -39,10 +45,10 @@ pub(super) enum Operation {
 }
 
 /// The effects of the earlier roots in a `save_all`.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(super) struct EarlierWrites {
-    has_written: bool,
-    has_side_effects: bool,
+    pub(super) has_written: bool,
+    pub(super) has_side_effects: bool,
 }
 
 /// The row and children that one save or delete writes.
@@ -53,7 +59,7 @@ pub(super) struct Change {
     /// Only the columns to write are `Set`.
     pub(super) row: ActiveRow,
     pub(super) given: UntypedRow,
-    plans: Vec<Plan>,
+    pub(super) plans: Vec<Plan>,
     placeholders: Placeholders,
     loaded: Option<Arc<Node>>,
     comparison: Comparison,
@@ -65,7 +71,7 @@ pub(super) struct Change {
     is_empty: bool,
     has_pending: bool,
     /// A mock has no triggers, and would answer an extra query with the result that is meant for the next one.
-    is_mock: bool,
+    pub(super) is_mock: bool,
 }
 
 impl Change {
@@ -165,6 +171,21 @@ impl Change {
         super::children::changed_fields::find(self.writer.columns, &rows, &self.plans, self.table.silent)
     }
 
+    /// Returns whether the root is new, and whether children are written. `None` if no hook runs.
+    pub(super) fn kind(&self) -> Option<(bool, bool)> {
+        (!self.is_empty).then(|| (self.is_new(), self.writes_children()))
+    }
+
+    fn is_new(&self) -> bool {
+        self.loaded.is_none()
+    }
+
+    /// Records that the root was locked and loaded on the seat on which it is now written.
+    pub(super) fn mark_locked(&mut self) {
+        self.comparison = Comparison::None;
+        self.is_loaded_exact = true;
+    }
+
     fn writes_children(&self) -> bool {
         !self.plans.iter().all(Plan::is_empty)
     }
@@ -173,11 +194,16 @@ impl Change {
         reparenting::collect(&self.plans, &[&self.given], keys);
     }
 
+    /// Like [`Self::write`], but leaves any error to a second attempt without a seat.
+    pub(super) fn write_on_seat<'a>(&'a mut self, rows: RowConnection<'a>) -> BoxFuture<'a, Option<Node>> {
+        Box::pin(async move { self.write(&mut EarlierWrites::default(), rows).await.ok() })
+    }
+
     /// Writes the row and then its children, and returns them as a load would.
     pub(super) async fn write(
         &mut self,
         earlier: &mut EarlierWrites,
-        tx: ConnectionRef<'_>,
+        rows: RowConnection<'_>,
     ) -> Result<Node, SaveFailure> {
         let aggregate = self.table.aggregate;
         let has_written = std::mem::replace(&mut earlier.has_written, true);
@@ -185,46 +211,49 @@ impl Change {
         if earlier.has_side_effects && self.comparison == Comparison::None {
             self.comparison = Comparison::Versioned;
         }
-        let current = self.compare(tx).await.map_err(failure)?;
-        if self.is_empty {
-            return match current {
-                Some(current) => Ok(current),
-                None => Ok(self.with_loaded_children(self.lock(tx).await.map_err(failure)?)),
-            };
+        let mut current = self.compare(rows).await.map_err(failure)?;
+        // An update of several rows would lock them in any order.
+        let must_lock = self.is_empty || (rows.is_seated() && !self.is_new() && !self.is_loaded_exact);
+        if current.is_none() && must_lock {
+            current = Some(self.with_loaded_children(self.lock(rows).await.map_err(failure)?));
         }
-        self.transition.before = self.read_old_values(current.as_ref(), tx).await.map_err(failure)?;
-        let outcome = self.write_row(tx).await.map_err(failure)?;
+        if let Some(current) = current.take_if(|_| self.is_empty) {
+            return Ok(current);
+        }
+        self.transition.before = self.read_old_values(current.as_ref(), rows).await.map_err(failure)?;
+        let outcome = self.write_row(rows).await.map_err(failure)?;
         earlier.has_side_effects |= outcome.has_side_effects && !self.is_mock;
         let partial = |error| SaveFailure::from_write(aggregate, error, true);
-        self.write_children(outcome, current, tx).await.map_err(partial)
+        self.write_children(outcome, current, rows).await.map_err(partial)
     }
 
     /// Returns the stored row for a change event. A version does not reveal plain SQL or a cascade, so it proves nothing.
     async fn read_old_values(
         &self,
         current: Option<&Node>,
-        tx: ConnectionRef<'_>,
+        rows: RowConnection<'_>,
     ) -> Result<Option<UntypedRow>, WriteError> {
         let Some(loaded) = self.loaded.as_deref().filter(|_| self.table.is_tracked()) else { return Ok(None) };
         match current.or(self.is_loaded_exact.then_some(loaded)) {
             Some(known) => Ok(Some(known.row.clone())),
-            None => Box::pin(self.lock(tx)).await.map(Some),
+            None => Box::pin(self.lock(rows)).await.map(Some),
         }
     }
 
-    async fn write_row(&self, tx: ConnectionRef<'_>) -> Result<WriteOutcome, WriteError> {
-        if !self.is_mock {
-            for writer in Plan::inserting(&self.plans).into_iter().chain(self.loaded.is_none().then_some(self.writer)) {
-                writer.check_defaults(tx).await?;
-            }
+    /// Fails if an insert would lose a value to a `DEFAULT`. Only the first check of each table sends a query.
+    pub(super) async fn check_defaults(&self, rows: RowConnection<'_>) -> Result<(), WriteError> {
+        for writer in Plan::inserting(&self.plans).into_iter().chain(self.is_new().then_some(self.writer)) {
+            rows.check_defaults(writer).await?;
         }
-        let row = self.with_next_version()?;
-        let has_triggers = self.table.entity.table().has_triggers(tx.get_database_backend(), !self.plans.is_empty());
-        let has_triggers = has_triggers.filter(|_| !self.is_mock);
-        match self.loaded {
-            Some(_) => self.writer.update(row, self.version_check(), has_triggers, tx).await,
-            None => self.writer.insert(row, has_triggers, tx).await,
-        }
+        Ok(())
+    }
+
+    async fn write_row(&self, rows: RowConnection<'_>) -> Result<WriteOutcome, WriteError> {
+        self.check_defaults(rows).await?;
+        let write = RowWrite::new(self.with_next_version()?, self.version_check());
+        let has_triggers = self.table.entity.table().has_triggers(rows.backend(), !self.plans.is_empty());
+        let action = if self.is_new() { Action::Insert } else { Action::Update };
+        write_one(self.writer, action, write, has_triggers.filter(|_| !self.is_mock), rows).await
     }
 
     /// Writes the children, and reads the rows that may have changed. `current` has the rows from before the save.
@@ -232,23 +261,23 @@ impl Change {
         &mut self,
         outcome: WriteOutcome,
         current: Option<Node>,
-        tx: ConnectionRef<'_>,
+        rows: RowConnection<'_>,
     ) -> Result<Node, WriteError> {
         let writes_children = self.writes_children();
         if writes_children {
-            write(&mut self.plans, outcome.stored.clone(), tx).await?;
+            write(&mut self.plans, outcome.stored.clone(), rows).await?;
         }
         // A foreign key can pass a hook's change of a referenced column on to the children.
         let may_cascade = self.plans.iter().any(|plan| plan.is_reference_changed(&self.given, &outcome.stored));
         let is_outdated = !self.is_mock && (writes_children || outcome.has_side_effects || may_cascade);
         let is_new = self.loaded.is_none();
         let WriteOutcome { stored, row, .. } =
-            if is_outdated { self.writer.read_back(outcome, is_new, tx).await? } else { outcome };
+            if is_outdated { rows.read_back(self.writer, outcome, is_new).await? } else { outcome };
         self.transition.after = self.table.is_tracked().then_some(stored);
         // MySQL cannot report whether the root's table has a trigger.
-        if writes_children || is_outdated || (!self.is_mock && tx.get_database_backend() == DbBackend::MySql) {
+        if writes_children || is_outdated || (!self.is_mock && rows.backend() == DbBackend::MySql) {
             // Every snapshot includes the children that its own transaction has inserted.
-            return self.table.load_one(row, &tx, !is_new).await;
+            return rows.read_children(self.table, row, !is_new).await;
         }
         Ok(match current {
             Some(current) => Node { row, children: current.children },
@@ -291,6 +320,7 @@ impl Change {
 
     /// Deletes the loaded children and then the row.
     pub(super) async fn delete(mut self, tx: ConnectionRef<'_>) -> Result<Transition, SaveFailure> {
+        let rows = RowConnection::new(tx, self.is_mock);
         let aggregate = self.table.aggregate;
         let failure = |error| SaveFailure::from_write(aggregate, error, false);
         if self.loaded.is_none() {
@@ -303,41 +333,43 @@ impl Change {
         let partial = move |error| SaveFailure::from_write(aggregate, error, has_children);
         // Only an event or a timer can outlive the row with an outdated value.
         let needs_comparison = self.comparison == Comparison::Unprotected || self.has_pending;
-        let current = if needs_comparison { self.compare(tx).await.map_err(failure)? } else { None };
-        let before = self.read_old_values(current.as_ref(), tx).await.map_err(failure)?;
+        let current = if needs_comparison { self.compare(rows).await.map_err(failure)? } else { None };
+        let before = self.read_old_values(current.as_ref(), rows).await.map_err(failure)?;
         let mut version_check = self.version_check();
         if has_children {
             if current.is_none() {
-                self.lock(tx).await.map_err(failure)?;
+                self.lock(rows).await.map_err(failure)?;
             }
             // The lock has checked the version, which a trigger may now increment.
-            version_check = None;
+            version_check.clear();
             let loaded = self.loaded.as_ref().map_or(&self.given, |loaded| &loaded.row);
-            release_children(self.writer, loaded, &self.plans, tx).await.map_err(partial)?;
-            write(&mut self.plans, self.given, tx).await.map_err(partial)?;
+            release_children(self.writer, loaded, &self.plans, rows).await.map_err(partial)?;
+            write(&mut self.plans, self.given, rows).await.map_err(partial)?;
         }
-        delete_row(self.row, version_check, tx).await.map_err(partial)?;
+        write_all(self.writer, Action::Delete, vec![RowWrite::new(self.row, version_check)], rows)
+            .await
+            .map_err(partial)?;
         Ok(Transition { before, after: None })
     }
 
-    fn version_check(&self) -> VersionCheck {
-        let column = self.table.version?;
-        self.table.entity.equals(column, self.loaded.as_ref()?.row.get(column))
+    fn version_check(&self) -> Fields {
+        let loaded = self.table.version.zip(self.loaded.as_ref());
+        loaded.map(|(column, loaded)| (column, loaded.row.get(column))).into_iter().collect()
     }
 
     /// Locks and returns the row. Fails if it is missing or has another version.
-    async fn lock(&self, tx: ConnectionRef<'_>) -> Result<UntypedRow, WriteError> {
-        self.writer.lock(self.row.key(), self.version_check(), tx).await
+    async fn lock(&self, rows: RowConnection<'_>) -> Result<UntypedRow, WriteError> {
+        rows.lock(self.writer, self.row.key(), self.version_check()).await
     }
 
     /// Fails if the loaded copy is stale. Returns the current rows if it had to lock and read them.
-    async fn compare(&self, tx: ConnectionRef<'_>) -> Result<Option<Node>, WriteError> {
+    async fn compare(&self, rows: RowConnection<'_>) -> Result<Option<Node>, WriteError> {
         let Some(loaded) = self.loaded.as_ref().filter(|_| self.comparison != Comparison::None) else {
             return Ok(None);
         };
-        let Self { table, writer, row, plans, .. } = self;
-        let copy = LoadedCopy { table, writer: *writer, loaded, version_check: self.version_check(), row, plans };
-        copy.check(self.comparison, tx).await
+        let &Self { table, writer, ref row, ref plans, .. } = self;
+        let copy = LoadedCopy { table, writer, loaded, version_check: self.version_check(), row, plans };
+        copy.check(self.comparison, rows).await
     }
 }
 

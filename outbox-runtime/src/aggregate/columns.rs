@@ -24,6 +24,8 @@ pub(super) struct Columns {
     pub(super) table: &'static str,
     pub(super) names: Vec<&'static str>,
     pub(super) key: Vec<usize>,
+    /// The columns of `key` in the order of a key's values.
+    pub(super) primary: Vec<usize>,
     /// The columns in `generated(…)`.
     pub(super) generated: Vec<usize>,
     /// The columns in `generated(…)` whose placeholder is their type's `Default`, and that value.
@@ -57,6 +59,9 @@ impl Columns {
         for column in E::Column::iter() {
             let is_key = E::PrimaryKey::from_column(column).is_some();
             columns.push(column.as_str(), format!("{column:?}"), &column.def(), is_key);
+        }
+        for part in E::PrimaryKey::iter() {
+            columns.primary.extend(columns.named(part.into_column().as_str()));
         }
         columns
     }

@@ -8,18 +8,18 @@
 //! copy too, because a method may have read any part of it. A condition in the `UPDATE` would be cheaper, but SQL's
 //! equality depends on collations, and does not exist for some types.
 
-use sea_orm::{ConnectionTrait as _, DbBackend};
+use sea_orm::DbBackend;
 
 use super::{
     ConnectionKind,
+    bulk::connection::RowConnection,
     children::{plan::Plan, relation::Table},
     entity::ActiveRow,
     error::WriteError,
-    row::{RowWriter, VersionCheck},
+    row::{Fields, RowWriter},
     state::State,
     untyped::Node,
 };
-use crate::db::ConnectionRef;
 
 /// The reason for which a save compares the loaded copy with the tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,21 +47,25 @@ impl Comparison {
 
 /// The copy that a root has loaded, with the changes that its save is about to write.
 pub(super) struct LoadedCopy<'a> {
-    pub(super) table: &'a Table,
-    pub(super) writer: RowWriter<'a>,
+    pub(super) table: &'static Table,
+    pub(super) writer: RowWriter<'static>,
     pub(super) loaded: &'a Node,
-    pub(super) version_check: VersionCheck,
+    pub(super) version_check: Fields,
     pub(super) row: &'a ActiveRow,
     pub(super) plans: &'a [Plan],
 }
 
 impl LoadedCopy<'_> {
     /// Fails if the copy is stale. Returns the current rows if it had to lock and read them.
-    pub(super) async fn check(self, comparison: Comparison, tx: ConnectionRef<'_>) -> Result<Option<Node>, WriteError> {
+    pub(super) async fn check(
+        self,
+        comparison: Comparison,
+        rows: RowConnection<'_>,
+    ) -> Result<Option<Node>, WriteError> {
         let Self { table, writer, loaded, version_check, row: written, plans } = self;
         let is_protected = comparison != Comparison::Unprotected;
-        let version_check = version_check.filter(|_| comparison != Comparison::Locked);
-        let row = match writer.lock(written.key(), version_check, tx).await {
+        let version_check = if comparison == Comparison::Locked { Vec::new() } else { version_check };
+        let row = match rows.lock(writer, written.key(), version_check).await {
             // The write reports these, as it does without a comparison.
             Err(WriteError::NotFound { .. } | WriteError::Conflict { .. }) if is_protected => return Ok(None),
             result => result?,
@@ -78,9 +82,9 @@ impl LoadedCopy<'_> {
         if let Some(place) = writer.find_changed(&loaded.row, &row, is_exempt) {
             return Err(stale(place, false));
         }
-        let current = table.load_one(row, &tx, true).await?;
+        let current = rows.read_children(table, row, true).await?;
         match Plan::find_changed(plans, &[&current], is_protected) {
-            Some(place) => Err(stale(place, tx.get_database_backend() != DbBackend::Sqlite)),
+            Some(place) => Err(stale(place, rows.backend() != DbBackend::Sqlite)),
             None => Ok(Some(current)),
         }
     }

@@ -7,16 +7,14 @@ use std::{any::Any, fmt::Debug, marker::PhantomData};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait, DbBackend, DbErr, EntityTrait,
-    FromQueryResult as _, IntoActiveModel, Iterable as _, PrimaryKeyTrait, QueryResult, QueryTrait as _, TryIntoModel,
-    Value,
-    sea_query::{
-        DeleteStatement, Expr, FromValueTuple as _, InsertStatement, SelectStatement, UpdateStatement, ValueTuple,
-    },
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ColumnTrait as _, DbBackend, DbErr, EntityName as _,
+    EntityTrait, FromQueryResult as _, IntoActiveModel, Iterable as _, PrimaryKeyTrait, QueryResult, QueryTrait as _,
+    TryFromU64 as _, TryIntoModel, Value,
+    sea_query::{Expr, FromValueTuple as _, IntoValueTuple as _, SelectStatement, TableRef, ValueTuple},
 };
 
 use super::{hook_connection::HookConnection, untyped::UntypedRow};
-use crate::db::{ConnectionRef, TableId};
+use crate::db::TableId;
 
 type ColumnOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Column;
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
@@ -36,10 +34,12 @@ where
 pub(super) trait AnyEntity: Debug + Send + Sync {
     fn table(&self) -> TableId;
     fn select_by_key(&self, key: ValueTuple) -> SelectStatement;
-    #[cfg(feature = "testing")]
     fn select_all(&self) -> SelectStatement;
-    /// Returns the condition that `column` has `value`.
-    fn equals(&self, column: usize, value: Value) -> Option<Expr>;
+    fn table_ref(&self) -> TableRef;
+    /// Converts or casts `value` as a write of `column` would.
+    fn save_as(&self, column: usize, value: Expr) -> Expr;
+    /// Converts MySQL's last insert ID to a key, if the key's type allows that.
+    fn key_from_id(&self, id: u64) -> Option<ValueTuple>;
     /// Returns the expressions of a `RETURNING` clause whose rows [`decode`](Self::decode) can read.
     fn returning(&self, backend: DbBackend) -> Vec<Expr>;
     fn decode(&self, row: &QueryResult) -> Result<UntypedRow, DbErr>;
@@ -76,13 +76,23 @@ where
         R::Entity::find_by_id(RowKey::<R>::from_value_tuple(key)).into_query()
     }
 
-    #[cfg(feature = "testing")]
     fn select_all(&self) -> SelectStatement {
         R::Entity::find().into_query()
     }
 
-    fn equals(&self, column: usize, value: Value) -> Option<Expr> {
-        Some(ColumnTrait::eq(&ColumnOf::<R>::iter().nth(column)?, value))
+    fn table_ref(&self) -> TableRef {
+        R::Entity::default().table_ref()
+    }
+
+    fn save_as(&self, column: usize, value: Expr) -> Expr {
+        match ColumnOf::<R>::iter().nth(column) {
+            Some(column) => column.save_as(value),
+            None => value,
+        }
+    }
+
+    fn key_from_id(&self, id: u64) -> Option<ValueTuple> {
+        Some(RowKey::<R>::try_from_u64(id).ok()?.into_value_tuple())
     }
 
     fn returning(&self, backend: DbBackend) -> Vec<Expr> {
@@ -136,13 +146,7 @@ pub(super) trait AnyActiveModel: Any + Send + Sync {
     /// Makes the column `Set`, with its current value.
     fn mark_changed(&mut self, column: usize);
     fn omit(&mut self, column: usize);
-    fn is_omitted(&self, column: usize) -> bool;
     fn run_hook<'a>(self: Box<Self>, hook: Hook, hooks: &'a HookConnection<'_>) -> DbFuture<'a, ActiveRow>;
-    /// Inserts the row without running its hooks, and returns the stored row.
-    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow>;
-    fn into_insert(self: Box<Self>) -> InsertStatement;
-    fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr>;
-    fn to_delete(&self) -> Result<DeleteStatement, DbErr>;
 }
 
 impl<R> AnyActiveModel for R
@@ -182,11 +186,6 @@ where
         }
     }
 
-    fn is_omitted(&self, column: usize) -> bool {
-        let Some(column) = ColumnOf::<R>::iter().nth(column) else { return true };
-        self.is_not_set(column)
-    }
-
     fn omit(&mut self, column: usize) {
         if let Some(column) = ColumnOf::<R>::iter().nth(column) {
             self.not_set(column);
@@ -202,21 +201,5 @@ where
             };
             Ok(Box::new(call.await?) as ActiveRow)
         })
-    }
-
-    fn insert_row(self: Box<Self>, tx: ConnectionRef<'_>) -> DbFuture<'_, UntypedRow> {
-        Box::pin(async move { Ok(UntypedRow::new(R::Entity::insert(*self).exec_with_returning(&tx).await?)) })
-    }
-
-    fn into_insert(self: Box<Self>) -> InsertStatement {
-        R::Entity::insert(*self).into_query()
-    }
-
-    fn into_update(self: Box<Self>) -> Result<UpdateStatement, DbErr> {
-        Ok(R::Entity::update(*self).validate()?.into_query())
-    }
-
-    fn to_delete(&self) -> Result<DeleteStatement, DbErr> {
-        Ok(R::Entity::delete(self.clone()).validate()?.into_query())
     }
 }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::{
     ConnectionKind,
     error::SaveError,
-    save::{append_events, check_may_append, check_tenant},
+    outgoing::{append_events, check_may_append, check_tenant},
     save_transaction::{self, EventIds, SaveFailure},
 };
 pub use crate::store::outbox::erasure::Erasure;

@@ -7,10 +7,35 @@ use sea_orm::{ConnectionTrait, DbBackend, DbErr, ExecResult, QueryResult, Statem
 
 use crate::db::{ConnectionRef, Liveness, PROBE};
 
+/// Records that a hook is about to send a statement. By default it is closed, and the hook then waits to be dropped.
+#[derive(Debug, Default)]
+pub(super) struct Gate {
+    is_open: bool,
+    was_reached: AtomicBool,
+}
+
+impl Gate {
+    pub(super) fn open() -> Self {
+        Self { is_open: true, ..Self::default() }
+    }
+
+    pub(super) fn was_reached(&self) -> bool {
+        self.was_reached.load(Ordering::Acquire)
+    }
+
+    async fn pass(&self) {
+        self.was_reached.store(true, Ordering::Release);
+        if !self.is_open {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
 /// Tracks the statements that hooks run, and rejects them once the database has ended the transaction.
 #[derive(Debug)]
 pub(super) struct HookConnection<'t> {
     tx: ConnectionRef<'t>,
+    gate: Option<&'t Gate>,
     /// Set by queries too, because a query may be an `INSERT … RETURNING`.
     used: AtomicBool,
     liveness: Liveness,
@@ -21,9 +46,10 @@ pub(super) struct HookConnection<'t> {
 
 impl<'t> HookConnection<'t> {
     /// Wraps the transaction of a save or delete.
-    pub(super) fn new(tx: ConnectionRef<'t>) -> Self {
+    pub(super) fn new(tx: ConnectionRef<'t>, gate: Option<&'t Gate>) -> Self {
         Self {
             tx,
+            gate,
             used: AtomicBool::new(false),
             liveness: Liveness::default(),
             failed: AtomicBool::new(false),
@@ -31,9 +57,9 @@ impl<'t> HookConnection<'t> {
         }
     }
 
-    /// Returns a connection that yields before each statement, so that the hook's caller can send its own first.
-    pub(super) fn yielding(tx: ConnectionRef<'t>) -> Self {
-        Self { yields: true, ..Self::new(tx) }
+    /// Sets whether to yield before each statement, so that the hook's caller can send its own first.
+    pub(super) fn yielding(self, yields: bool) -> Self {
+        Self { yields, ..self }
     }
 
     pub(super) fn was_used(&self) -> bool {
@@ -56,6 +82,9 @@ impl<'t> HookConnection<'t> {
         self.used.store(true, Ordering::Release);
         if self.yields {
             tokio::task::yield_now().await;
+        }
+        if let Some(gate) = self.gate {
+            gate.pass().await;
         }
         let result = self.liveness.track(statement).await;
         if result.is_err() {

@@ -6,6 +6,7 @@
 //! [`Changed`] records the old and new values of a root with `changes(…)`, and [`Tracked`] writes its `ActiveModel`.
 
 mod append;
+mod bulk;
 mod change;
 pub(crate) mod changes;
 mod children;
@@ -16,6 +17,7 @@ mod entity;
 mod erase;
 mod error;
 mod ext;
+mod group;
 mod history;
 mod hook_connection;
 mod idempotency;
@@ -25,6 +27,8 @@ mod load;
 #[cfg(feature = "testing")]
 pub(crate) mod missing_events;
 mod modify;
+mod outgoing;
+mod pages;
 mod pending;
 mod placeholder;
 #[cfg(feature = "testing")]
@@ -61,6 +65,7 @@ pub use erase::Erasure;
 pub(crate) use erase::{EraseRequest, erase_aggregate};
 pub use error::{LoadError, ModifyError, SaveError, find_cause};
 pub use ext::AggregateExt;
+pub use group::group_writes;
 pub use history::{History, HistoryEntry};
 pub use idempotency::{
     IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once, transact_once_with,
@@ -68,11 +73,12 @@ pub use idempotency::{
 pub use load::KeyOf;
 pub use modify::MethodResult;
 pub use outbox_macros::Child;
+pub use outgoing::StoredEvent;
+pub(crate) use outgoing::check_timer_name;
 pub use pending::{Emit, PendingEvent, PendingTimer};
 pub use placeholder::Generated;
 pub use root::Aggregate;
-pub(crate) use save::check_timer_name;
-pub use save::{Saved, StoredEvent, save_all};
+pub use save::{Saved, save_all};
 pub use stored::Stored;
 pub use transact::{FromTxError, TxPolicy, transact, transact_with};
 

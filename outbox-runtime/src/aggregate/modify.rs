@@ -8,29 +8,32 @@
 //!
 //! 1. [`modify`] boxes the closure.
 //! 2. [`modify_typed`] hides the types of the root and the result in a [`Call`], and takes both out of it at the end.
-//! 3. [`modify_with_retries`] and [`modify_once`] do the work, and are not generic.
+//! 3. [`modify_any`] does the work, and is not generic.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
-use std::convert::Infallible;
+use std::{convert::Infallible, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    DbErr, QuerySelect as _, Select, SqlErr, TransactionSession as _,
+    DatabaseConnection, DbErr, QuerySelect as _, Select, SqlErr, TransactionSession as _,
     sea_query::{IntoValueTuple as _, ValueTuple},
 };
 
 use super::{
     ConnectionKind, OutboxConnection,
+    bulk::{connection::RowConnection, seat::Seat},
     change::Operation,
     children::relation::Table,
     error::{LoadError, ModifyError, SaveError},
+    group,
     load::{KeyOf, Lookup},
+    outgoing::Outgoing,
     root::{Aggregate, AnyRoot, adopt},
-    save::{SaveFuture, Saved, delete_root, save_root},
+    save::{Save, SaveFuture, Saved, delete_root, save_root},
     state::Loaded,
     transact::{Attempts, FromTxError, TxPolicy},
 };
-use crate::db::{Tx, TxError, drop_uncalled};
+use crate::db::{ConnectionRef, Enclosing, Tx, TxError, drop_uncalled};
 
 /// The return type of a method that is passed to a root's `modify` or `modify_each`: `()` or `Result<T, E>`.
 #[diagnostic::on_unimplemented(
@@ -105,7 +108,7 @@ fn modify_typed<'a, A: Aggregate, T: Send + 'a, E: Send + 'a>(
 ) -> ModifyFuture<'a, Saved<A, T>, E> {
     let mut call = Call { method, latest: None };
     Box::pin(async move {
-        let saved = modify_with_retries(db, A::__table(), id, operation, &mut call).await;
+        let saved = modify_any(db, A::__table(), id, operation, &mut call).await;
         match (saved, call.latest) {
             (Ok(saved), Some((root, Ok(returned)))) => Ok(saved.with(root, returned)),
             (Err(ModifyError::Load(error)), _) => Err(ModifyError::Load(error)),
@@ -151,9 +154,9 @@ impl<A: Aggregate, T: Send, E: Send> AnyCall for Call<'_, A, T, E> {
     }
 }
 
-/// On a pool, runs each attempt in a new transaction, and retries like `transact`. In the caller's transaction, makes
-/// one attempt. The root and the method's value or rejection stay in `call`, so the result has `()` in their place.
-fn modify_with_retries<'a>(
+/// Makes one attempt in the caller's transaction, or several on a pool. The root and the method's value or rejection
+/// stay in `call`, so the result has `()` in their place.
+fn modify_any<'a>(
     db: ConnectionKind<'a>,
     table: &'static Table,
     id: ValueTuple,
@@ -163,6 +166,55 @@ fn modify_with_retries<'a>(
     let ConnectionKind::Pool(pool) = db else {
         return Box::pin(modify_once(db, Lookup::key(table, id), operation, call));
     };
+    let grouped = (operation == Operation::Save).then(|| group::Call::start(db, table, &|| Some(id.clone())));
+    let Some(grouped) = grouped.flatten() else { return modify_with_retries(pool, table, id, operation, call) };
+    Box::pin(async move {
+        if grouped.should_share() {
+            let seat = Seat::default();
+            let work = Box::pin(modify_in_group(pool, &seat, table, id.clone(), call));
+            match grouped.share(&seat, work).await.map_err(SaveError::Tx)? {
+                Some((Some(save), receipt)) => return Ok(save.finish_in_group(receipt, pool)?),
+                Some((None, _)) => return Err(ModifyError::Rejected(())),
+                None => {}
+            }
+            call.reset();
+        }
+        grouped.alone(modify_with_retries(pool, table, id, operation, call)).await
+    })
+}
+
+/// Locks and loads the root, calls the method, and writes the rows. Returns `None` after any failure.
+///
+/// A rejection has no save. It still waits for the commit, because the method may have seen another call's change.
+async fn modify_in_group<'a>(
+    pool: &DatabaseConnection,
+    seat: &Seat,
+    table: &'static Table,
+    id: ValueTuple,
+    call: &'a mut dyn AnyCall,
+) -> Option<(Option<Save<'a>>, Outgoing)> {
+    let rows = RowConnection::seated(seat, ConnectionRef::pool(pool));
+    let row = rows.lock(table.writer().ok()?, Some(id), Vec::new()).await.ok()?;
+    let node = rows.read_children(table, row, true).await.ok()?;
+    let enclosing = Arc::new(Enclosing::new(pool));
+    let loaded = Loaded::in_group(table, node, enclosing.unsaved());
+    let Some(root) = enclosing.scope(async move { call.run(loaded) }).await.ok()? else {
+        return Some((None, Outgoing::default()));
+    };
+    root.state_mut().unblock_commit();
+    let (save, outgoing) = enclosing.scope(Save::for_group(root, pool, true)?.write_in_group(rows)).await?;
+    enclosing.unsaved().check().ok()?;
+    Some((Some(save), outgoing))
+}
+
+/// Runs each attempt in a new transaction, and retries like `transact`.
+fn modify_with_retries<'a>(
+    pool: &'a DatabaseConnection,
+    table: &'static Table,
+    id: ValueTuple,
+    operation: Operation,
+    call: &'a mut dyn AnyCall,
+) -> ModifyFuture<'a, Saved<()>, ()> {
     Box::pin(async move {
         let mut attempts = Attempts::new(pool, TxPolicy::default());
         loop {

@@ -1,25 +1,22 @@
-//! Writes an aggregate's row through SeaORM and runs the entity's hooks.
+//! Prepares the rows that a save writes, and checks the stored ones.
 
 use sea_orm::{
-    ActiveValue, ConnectionTrait, DbBackend, DbErr, QueryResult, Value,
-    sea_query::{Expr, LockType, Query, ReturningClause, ValueTuple},
+    ActiveValue, ConnectionTrait, DbBackend, DbErr, ExprTrait as _, Value,
+    sea_query::{Expr, LockType, ValueTuple},
 };
 
 use super::{
     columns::{Columns, DecimalColumn},
-    entity::{ActiveRow, AnyEntity, Hook},
+    entity::{ActiveRow, AnyEntity},
     error::WriteError,
-    hook_connection::HookConnection,
     untyped::UntypedRow,
 };
-use crate::db::{ConnectionRef, HAS_TRIGGERS};
+use crate::db::ConnectionRef;
 
-/// The condition that a row still has the version, or a child the parent, with which it was loaded.
-pub(super) type VersionCheck = Option<Expr>;
+/// Some columns of a row, with their values.
+pub(super) type Fields = Vec<(usize, Value)>;
 
-/// Writes the rows of a root's or child's table.
-///
-/// Mirrors the methods of `ActiveModelTrait`, but adds the version check and tells a missing row from a hook's error.
+/// The table of a root or child, with the methods that prepare its rows.
 #[derive(Clone, Copy)]
 pub(super) struct RowWriter<'a> {
     pub(super) columns: &'a Columns,
@@ -47,7 +44,7 @@ impl<'a> RowWriter<'a> {
         Self { allows_rounding: true, ..self }
     }
 
-    fn exact_decimals(self, row: &ActiveRow) -> Decimals {
+    pub(super) fn exact_decimals(self, row: &ActiveRow) -> Decimals {
         if self.allows_rounding { Decimals(Vec::new()) } else { Decimals::of(self.columns, row) }
     }
 
@@ -128,176 +125,45 @@ impl<'a> RowWriter<'a> {
         Ok(())
     }
 
-    /// Inserts the row. `has_triggers` is from [`TableId::has_triggers`](crate::db::TableId::has_triggers).
-    pub(super) async fn insert(
-        self,
-        row: ActiveRow,
-        has_triggers: Option<Expr>,
-        tx: ConnectionRef<'_>,
-    ) -> Result<WriteOutcome, WriteError> {
-        let hooks = HookConnection::new(tx);
-        let row = row.run_hook(Hook::BeforeSave { is_insert: true }, &hooks).await?;
-        hooks.check_usable().await?;
-        let decimals = self.exact_decimals(&row);
-        let (stored, has_triggers) = if tx.support_returning() && has_triggers.is_some() {
-            let mut insert = row.into_insert();
-            insert.returning(self.returning(has_triggers, tx));
-            self.decode_returned(&tx.query_one(&insert).await?.ok_or(DbErr::RecordNotInserted)?)?
-        } else {
-            (self.insert_without_hooks(row, tx).await?, false)
+    pub(super) fn name(self, column: usize) -> &'static str {
+        self.columns.names.get(column).copied().unwrap_or_default()
+    }
+
+    pub(super) fn column(self, column: usize) -> Expr {
+        Expr::col((self.columns.table, self.name(column)))
+    }
+
+    pub(super) fn key_fields(self, key: ValueTuple) -> Fields {
+        self.columns.primary.iter().copied().zip(key).collect()
+    }
+
+    /// Returns the columns that the insert or update of `row` writes.
+    pub(super) fn written_fields(self, row: &ActiveRow, is_insert: bool) -> Fields {
+        let field = |column| match row.value(column) {
+            ActiveValue::Set(value) | ActiveValue::Unchanged(value) if is_insert => Some((column, value)),
+            ActiveValue::Set(value) if !self.columns.key.contains(&column) => Some((column, value)),
+            _ => None,
         };
-        decimals.check_not_rounded(&stored)?;
-        let row = self.entity.after_save(stored.clone(), &hooks, true).await?;
-        hooks.check_usable().await?;
-        Ok(WriteOutcome { stored, row, has_side_effects: has_triggers || hooks.was_used() })
+        self.columns.indices().filter_map(field).collect()
     }
 
-    fn returning(self, has_triggers: Option<Expr>, tx: ConnectionRef<'_>) -> ReturningClause {
-        Query::returning().exprs(self.entity.returning(tx.get_database_backend()).into_iter().chain(has_triggers))
-    }
-
-    fn decode_returned(self, row: &QueryResult) -> Result<(UntypedRow, bool), DbErr> {
-        Ok((self.entity.decode(row)?, row.try_get("", HAS_TRIGGERS).unwrap_or(false)))
-    }
-
-    pub(super) async fn insert_without_hooks(self, row: ActiveRow, tx: ConnectionRef<'_>) -> Result<UntypedRow, DbErr> {
-        let needs_returning = !tx.support_returning() && !self.columns.is_auto_increment && row.key().is_none();
-        row.insert_row(tx).await.map_err(|error| match error {
-            DbErr::UnpackInsertId | DbErr::RecordNotInserted if needs_returning => DbErr::Custom(
-                "MySQL only returns a generated key that is a single auto-increment column; assign the key".into(),
-            ),
-            error => error,
-        })
-    }
-
-    /// Updates the row by primary key.
-    pub(super) async fn update(
-        self,
-        row: ActiveRow,
-        version_check: VersionCheck,
-        has_triggers: Option<Expr>,
-        tx: ConnectionRef<'_>,
-    ) -> Result<WriteOutcome, WriteError> {
-        let hooks = HookConnection::new(tx);
-        let key = row.key();
-        let row = row.run_hook(Hook::BeforeSave { is_insert: false }, &hooks).await?;
-        hooks.check_usable().await?;
-        if row.key() != key {
-            return Err(WriteError::KeyChanged);
+    /// Returns the condition that `columns` have one of the `tuples`.
+    pub(super) fn is_in(self, columns: &[usize], mut tuples: Vec<Vec<Value>>) -> Expr {
+        // Each length would be another prepared statement, and MariaDB turns a list of 1,000 into a subquery.
+        if let Some(last) = tuples.last().filter(|_| tuples.len() < 512).cloned() {
+            tuples.resize(tuples.len().next_power_of_two(), last);
         }
-        let decimals = self.exact_decimals(&row);
-        let no_match = no_match_error(version_check.is_some(), hooks.was_used());
-        let returned = if tx.support_returning() && self.has_changes(&row) {
-            let mut update = row.into_update()?;
-            update.and_where_option(version_check).returning(self.returning(has_triggers, tx));
-            tx.query_one(&update).await?.map(|row| self.decode_returned(&row)).transpose()?
-        } else {
-            if !self.try_update(row, version_check, tx).await? {
-                return Err(no_match);
-            }
-            // Without a lock, MySQL would return the row from the transaction's snapshot, and another transaction
-            // could delete an unchanged row before the events are stored.
-            self.select(key, None, true, tx).await?.map(|row| (row, false))
-        };
-        let (stored, has_triggers) = returned.ok_or(no_match)?;
-        decimals.check_not_rounded(&stored)?;
-        let row = self.entity.after_save(stored.clone(), &hooks, false).await?;
-        if row.key() != stored.key() {
-            return Err(WriteError::KeyChanged);
-        }
-        hooks.check_usable().await?;
-        Ok(WriteOutcome { stored, row, has_side_effects: has_triggers || hooks.was_used() })
+        let bind = |(&column, value)| self.entity.save_as(column, Expr::val(value));
+        let tuples = tuples.into_iter().map(|values| Expr::tuple(columns.iter().zip(values).map(bind)));
+        Expr::tuple(columns.iter().map(|&column| self.column(column))).is_in(tuples)
     }
-
-    /// Writes any changed columns without running the hooks. Returns `false` if the statement has matched no row.
-    pub(super) async fn try_update(
-        self,
-        row: ActiveRow,
-        version_check: VersionCheck,
-        tx: ConnectionRef<'_>,
-    ) -> Result<bool, DbErr> {
-        if !self.has_changes(&row) {
-            return Ok(true);
-        }
-        let mut update = row.into_update()?;
-        update.and_where_option(version_check);
-        Ok(tx.execute(&update).await?.rows_affected() > 0)
-    }
-
-    /// Locks and returns the row, and checks that it exists and has the expected version.
-    pub(super) async fn lock(
-        self,
-        key: Option<ValueTuple>,
-        version_check: VersionCheck,
-        tx: ConnectionRef<'_>,
-    ) -> Result<UntypedRow, WriteError> {
-        let no_match = no_match_error(version_check.is_some(), false);
-        self.select(key, version_check, true, tx).await?.ok_or(no_match)
-    }
-
-    /// Returns `outcome` with the changes that were made since its statement.
-    pub(super) async fn read_back(
-        self,
-        WriteOutcome { stored, mut row, has_side_effects }: WriteOutcome,
-        is_new: bool,
-        tx: ConnectionRef<'_>,
-    ) -> Result<WriteOutcome, WriteError> {
-        // MySQL's snapshot can be older than an unchanged row. Elsewhere, a lock would only need another privilege.
-        let needs_lock = !is_new && tx.get_database_backend() == DbBackend::MySql;
-        let current = self.select(Some(stored.key()), None, needs_lock, tx).await?;
-        let current = current.ok_or(WriteError::NotFound { hook_ran_sql: true })?;
-        for column in self.columns.indices().filter(|&column| current.get(column) != stored.get(column)) {
-            row.set(column, current.get(column))?;
-        }
-        Ok(WriteOutcome { stored: current, row, has_side_effects })
-    }
-
-    async fn select(
-        self,
-        key: Option<ValueTuple>,
-        version_check: VersionCheck,
-        needs_lock: bool,
-        tx: ConnectionRef<'_>,
-    ) -> Result<Option<UntypedRow>, DbErr> {
-        let mut select = self.entity.select_by_key(key.ok_or(DbErr::UpdateGetPrimaryKey)?);
-        select.and_where_option(version_check).limit(1);
-        if needs_lock {
-            select.lock(update_lock(&tx));
-        }
-        tx.query_one(&select).await?.map(|row| self.entity.decode(&row)).transpose()
-    }
-}
-
-/// Deletes the row by primary key.
-///
-/// Mirrors `ActiveModelTrait::delete`, but skips `after_delete` if no row was deleted.
-pub(super) async fn delete_row(
-    row: ActiveRow,
-    version_check: VersionCheck,
-    tx: ConnectionRef<'_>,
-) -> Result<(), WriteError> {
-    let hooks = HookConnection::new(tx);
-    let key = row.key();
-    let row = row.run_hook(Hook::BeforeDelete, &hooks).await?;
-    hooks.check_usable().await?;
-    if row.key() != key {
-        return Err(WriteError::KeyChanged);
-    }
-    let no_match = no_match_error(version_check.is_some(), hooks.was_used());
-    let mut delete = row.to_delete()?;
-    delete.and_where_option(version_check);
-    if tx.execute(&delete).await?.rows_affected() == 0 {
-        return Err(no_match);
-    }
-    row.run_hook(Hook::AfterDelete, &hooks).await?;
-    Ok(hooks.check_usable().await?)
 }
 
 /// The decimals that a statement writes. An entity need not declare their scale, so only the stored row reveals it.
 pub(super) struct Decimals(Vec<(DecimalColumn, Value)>);
 
 impl Decimals {
-    pub(super) fn of(columns: &Columns, row: &ActiveRow) -> Self {
+    fn of(columns: &Columns, row: &ActiveRow) -> Self {
         let written = columns.decimals.iter().filter_map(|&column| {
             if let ActiveValue::Set(value) = row.value(column.index) { Some((column, value)) } else { None }
         });
@@ -332,7 +198,7 @@ pub(super) fn update_lock(db: &impl ConnectionTrait) -> LockType {
 }
 
 /// Returns the error for an update or delete that matched no row.
-fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
+pub(super) fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
     if versioned { WriteError::Conflict { hook_ran_sql } } else { WriteError::NotFound { hook_ran_sql } }
 }
 

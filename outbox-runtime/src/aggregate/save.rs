@@ -3,51 +3,35 @@
 use std::{collections::HashSet, ops::Deref};
 
 use futures_util::future::BoxFuture;
-use sea_orm::ConnectionTrait as _;
+use sea_orm::DatabaseConnection;
 use sha2::{Digest as _, Sha256};
 use tracing::Instrument as _;
-use uuid::Uuid;
 
 #[cfg(feature = "testing")]
 use super::missing_events::Observed;
 use super::{
     ConnectionKind, OutboxConnection,
-    change::{Change, EarlierWrites, Operation},
-    changes::diff::Transition,
+    bulk::{connection::RowConnection, seat::Seat},
+    change::{Change, Operation},
     children::relation::Table,
     error::SaveError,
+    group::Call,
     key,
-    pending::{PendingEvent, PendingTimer},
+    outgoing::{
+        self, Outgoing, Receipt, StoredEvent, build_changed, build_events, build_timers, check_may_append,
+        check_tenant, timer_owner,
+    },
+    pages::write_rows,
     root::{Aggregate, AnyRoot},
     save_transaction::{self, EventIds, SaveFailure},
-    state::State,
+    state::{CommitStatus, State},
     untyped::Node,
 };
 use crate::{
     db::{ChildKeys, ConnectionRef, Tx, check_not_nested},
-    event::{
-        ERASED_HEADER, Envelope, MAX_AGGREGATE_ID, TENANT_HEADER, Tenancy,
-        changes::{CHANGED_EVENT, erase_values},
-        erase_headers, excerpt, secret, with_tenant_prefix,
-    },
-    store::outbox::{
-        append::{NewEvent, append, is_duplicate_event, lock_shared_sequence},
-        timers::{self, NewTimer, Owner, TimerChange},
-    },
-    telemetry::{propagation, span},
+    store::outbox::{append::lock_shared_sequence, timers::TimerChange},
+    telemetry::span,
 };
-
-const MAX_TIMER_NAME: usize = 128;
-
-/// The ID and sequence number of a saved event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct StoredEvent {
-    /// The ID assigned by `emit` or `append`.
-    pub event_id: Uuid,
-    /// The event's number within its aggregate or shared sequence, starting at 1.
-    pub aggregate_sequence: i64,
-}
 
 /// The result of a save or delete. Dereferences to the saved model.
 ///
@@ -85,6 +69,10 @@ impl<M, T> Saved<M, T> {
 }
 
 impl Saved<()> {
+    fn new(aggregate_id: String, Receipt { events, cancelled_timers }: Receipt) -> Self {
+        Self { model: (), aggregate_id, events, cancelled_timers, returned: () }
+    }
+
     pub(super) fn with<M, T>(self, model: M, returned: T) -> Saved<M, T> {
         let Self { aggregate_id, events, cancelled_timers, .. } = self;
         Saved { model, aggregate_id, events, cancelled_timers, returned }
@@ -108,6 +96,24 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 }
 
 pub(super) fn save_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
+    let state = root.state();
+    let call = Call::start(db, state.table(), &|| Some(state.loaded()?.row.key()));
+    let (Some(call), ConnectionKind::Pool(pool)) = (call, db) else { return save_alone(root, db) };
+    Box::pin(async move {
+        if call.should_share() {
+            let seat = Seat::default();
+            let rows = RowConnection::seated(&seat, ConnectionRef::pool(pool));
+            let root = &mut *root;
+            let work = async move { Save::for_group(root, pool, false)?.write_in_group(rows).await };
+            if let Some((save, receipt)) = call.share(&seat, Box::pin(work)).await? {
+                return save.finish_in_group(receipt, pool);
+            }
+        }
+        call.alone(save_alone(root, db)).await
+    })
+}
+
+fn save_alone<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFuture<'a, Saved<()>> {
     let aggregate = root.state().table().aggregate;
     let saved = save_roots(vec![root], db);
     Box::pin(async move { saved.await?.pop().ok_or(SaveError::NotFound { aggregate }) })
@@ -115,8 +121,13 @@ pub(super) fn save_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -
 
 /// Saves several roots of the same type in one transaction and appends their events as one batch.
 ///
-/// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
-/// deadlock. The results are in the same order as `roots`.
+/// Rows are locked in a consistent key order, so that concurrent calls do not deadlock. The results are in the same
+/// order as `roots`.
+///
+/// The first root is written alone. If its hooks send no SQL and the tables have no triggers, the others share
+/// statements, in pages of 8 to 512 roots. From a root that fails, or whose hook does send SQL, the rest are written
+/// singly. That hook is then cancelled and runs again. If the page was already written, it is undone first, and all of
+/// its hooks run again.
 ///
 /// # Errors
 ///
@@ -147,10 +158,39 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
 }
 
 /// Saves roots of one aggregate type.
-fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -> SaveFuture<'a, Vec<Saved<()>>> {
+fn save_roots<'a>(roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -> SaveFuture<'a, Vec<Saved<()>>> {
     Box::pin(async move {
         let Some(table) = roots.first().map(|root| root.state().table()) else { return Ok(Vec::new()) };
-        let aggregate = table.aggregate;
+        let mut save = Save::prepare(table, roots, db)?;
+        let events = EventIds::of(save.states().into_iter().map(State::pending)).with_changes(table);
+        let (span, joined, writing) = (save.span(), db.as_tx(), &mut save);
+        let work = async move |tx: ConnectionRef<'_>| writing.write(joined, tx).await;
+        match save_transaction::run(table.aggregate, db, events, work).instrument(span).await {
+            Ok((receipts, commit_status)) => Ok(save.finish(receipts, &commit_status, db)),
+            Err(error) => Err(classify_conflict(error, &save.states(), db)),
+        }
+    })
+}
+
+/// The save of some roots, which changes them only once it has succeeded.
+pub(super) struct Save<'a> {
+    table: &'static Table,
+    roots: Vec<&'a mut dyn AnyRoot>,
+    changes: Vec<Change>,
+    child_keys: ChildKeys,
+    #[cfg(feature = "testing")]
+    observed: Vec<Option<Observed>>,
+    /// The stored rows and the ID of each root.
+    written: Vec<(Node, String)>,
+}
+
+impl<'a> Save<'a> {
+    /// Runs the checks that need no SQL.
+    fn prepare(
+        table: &'static Table,
+        mut roots: Vec<&'a mut dyn AnyRoot>,
+        db: ConnectionKind<'_>,
+    ) -> Result<Self, SaveError> {
         // An invalid root ends the preparation, but the attempt covers the later ones too.
         for root in &mut roots {
             root.state_mut().mark_save_attempted();
@@ -158,45 +198,115 @@ fn save_roots<'a>(mut roots: Vec<&'a mut dyn AnyRoot>, db: ConnectionKind<'a>) -
         let changes =
             roots.iter_mut().map(|root| prepare(*root, Operation::Save, db)).collect::<Result<Vec<_>, _>>()?;
         let states: Vec<_> = roots.iter().map(|root| root.state()).collect();
-        let states = states.as_slice();
-        check_distinct(aggregate, states)?;
-        let has_several_roots = changes.len() > 1;
-        let child_keys = check_reparenting(aggregate, &changes, db)?;
+        check_distinct(table.aggregate, &states)?;
+        let child_keys = check_reparenting(table.aggregate, &changes, db)?;
         // A child from another aggregate also has stored values, but needs the previous error's remedy.
         changes.iter().try_for_each(Change::check_values)?;
-        let events = EventIds::of(states.iter().map(|state| state.pending())).with_changes(table);
-        let span = span::save(aggregate, states.iter().map(|state| state.pending().len()).sum());
+        Ok(Self {
+            #[cfg(feature = "testing")]
+            observed: states
+                .iter()
+                .zip(&changes)
+                .map(|(state, change)| Observed::new(state, change, Operation::Save, db))
+                .collect(),
+            table,
+            roots,
+            changes,
+            child_keys,
+            written: Vec::new(),
+        })
+    }
+
+    fn states(&self) -> Vec<&State> {
+        self.roots.iter().map(|root| root.state()).collect()
+    }
+
+    fn span(&self) -> tracing::Span {
+        span::save(self.table.aggregate, self.roots.iter().map(|root| root.state().pending().len()).sum())
+    }
+
+    /// Writes all rows, and then all events and timers. `joined` is the caller's transaction.
+    fn write<'t>(
+        &'t mut self,
+        joined: Option<&'t Tx>,
+        tx: ConnectionRef<'t>,
+    ) -> BoxFuture<'t, Result<Vec<Receipt>, SaveFailure>> {
+        Box::pin(async move {
+            let &Table { aggregate, sequence_name, .. } = self.table;
+            lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
+            let stored = write_rows(self.table, &mut self.changes, tx).await?;
+            let outgoing = self.collect(stored, joined)?;
+            #[cfg(feature = "testing")]
+            for Outgoing { timers, .. } in &outgoing {
+                let raced = super::races::run(tx, timers).await;
+                raced.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
+            }
+            outgoing::store(aggregate, tx, outgoing).await
+        })
+    }
+
+    /// Keeps the `stored` rows of each root, and builds its events and timers.
+    fn collect(&mut self, stored: Vec<Node>, joined: Option<&Tx>) -> Result<Vec<Outgoing>, SaveError> {
+        let table @ &Table { aggregate, sequence_name, .. } = self.table;
+        let mut outgoing = Vec::with_capacity(stored.len());
+        for ((root, change), stored) in self.roots.iter().zip(&self.changes).zip(stored) {
+            let aggregate_id = key::encode(aggregate, stored.row.key())?;
+            let queue = root.state().queue();
+            let resolved = change.resolve(queue, &stored.row)?;
+            let queue = resolved.as_ref().unwrap_or(queue);
+            let mut events = build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?;
+            events.extend(build_changed(table, &change.transition, &aggregate_id, joined)?);
+            let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
+            outgoing.push(Outgoing { events, timers });
+            self.written.push((stored, aggregate_id));
+        }
+        Ok(outgoing)
+    }
+
+    /// Gives the roots their stored rows, and clears their events.
+    fn finish(self, receipts: Vec<Receipt>, commit_status: &CommitStatus, db: ConnectionKind<'_>) -> Vec<Saved<()>> {
+        remember_child_keys(self.table, self.child_keys, db);
         #[cfg(feature = "testing")]
-        let observed: Vec<_> = states
-            .iter()
-            .zip(&changes)
-            .map(|(state, change)| Observed::new(state, change, Operation::Save, db))
-            .collect();
-        let joined = db.as_tx();
-        let work = async move |tx: ConnectionRef<'_>| write_all(table, states, changes, joined, tx).await;
-        let (written, commit_status) = save_transaction::run(aggregate, db, events, work)
-            .instrument(span)
-            .await
-            .map_err(|error| classify_conflict(error, states, db))?;
-        remember_child_keys(table, child_keys, db);
-        #[cfg(feature = "testing")]
-        for (observed, (stored, saved)) in observed.into_iter().zip(&written) {
+        for (observed, (stored, aggregate_id)) in self.observed.into_iter().zip(&self.written) {
             if let Some(observed) = observed {
-                observed.record(db, &saved.aggregate_id, Some(stored));
+                observed.record(db, aggregate_id, Some(stored));
             }
         }
-        let mut results = Vec::with_capacity(roots.len());
-        for (root, (stored, saved)) in roots.into_iter().zip(written) {
+        let mut results = Vec::with_capacity(self.roots.len());
+        for ((root, (stored, aggregate_id)), receipt) in self.roots.into_iter().zip(self.written).zip(receipts) {
             root.refresh(stored);
             root.state_mut().mark_saved(commit_status.clone(), db.as_tx());
-            results.push(saved);
+            results.push(Saved::new(aggregate_id, receipt));
         }
         // The hook or trigger of a later root may have changed an earlier one after it was read back.
-        if let Some(tx) = db.as_tx().filter(|_| has_several_roots) {
+        if let Some(tx) = db.as_tx().filter(|_| results.len() > 1) {
             tx.writes().record_statement();
         }
-        Ok(results)
-    })
+        results
+    }
+
+    /// Prepares a save in a group. `is_locked` is set if the root was loaded in it. Errors are left to the next attempt.
+    pub(super) fn for_group(root: &'a mut dyn AnyRoot, pool: &DatabaseConnection, is_locked: bool) -> Option<Self> {
+        let mut save = Self::prepare(root.state().table(), vec![root], ConnectionKind::Pool(pool)).ok()?;
+        if is_locked {
+            save.changes.iter_mut().for_each(Change::mark_locked);
+        }
+        Some(save)
+    }
+
+    /// Writes the rows of the only root, and returns the rest for the group to store.
+    pub(super) async fn write_in_group(mut self, rows: RowConnection<'_>) -> Option<(Self, Outgoing)> {
+        let span = self.span();
+        let stored = self.changes.first_mut()?.write_on_seat(rows).instrument(span).await?;
+        let outgoing = self.collect(vec![stored], None).ok()?.pop()?;
+        Some((self, outgoing))
+    }
+
+    pub(super) fn finish_in_group(self, receipt: Receipt, pool: &DatabaseConnection) -> Result<Saved<()>, SaveError> {
+        let aggregate = self.table.aggregate;
+        let mut saved = self.finish(vec![receipt], &CommitStatus::Committed, ConnectionKind::Pool(pool));
+        saved.pop().ok_or(SaveError::NotFound { aggregate })
+    }
 }
 
 /// Implements the generated `delete` method.
@@ -230,9 +340,8 @@ pub(super) fn delete_root<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>)
             new_events.extend(build_changed(table, &transition, id, joined)?);
             #[cfg(feature = "testing")]
             super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
-            let events = append_events(aggregate, tx, &new_events).await?;
-            let cancelled_timers = change_timers(aggregate, tx, timers).await?;
-            Ok(Saved { model: (), aggregate_id: id.to_owned(), events, cancelled_timers, returned: () })
+            let receipt = outgoing::store(aggregate, tx, vec![Outgoing { events: new_events, timers }]).await?.pop();
+            Ok(Saved::new(id.to_owned(), receipt.unwrap_or_default()))
         };
         let events = EventIds::of(std::iter::once(state.pending())).with_changes(table);
         let span = span::save(aggregate, state.pending().len());
@@ -351,230 +460,4 @@ fn check_distinct(aggregate: &'static str, roots: &[&State]) -> Result<(), SaveE
         return Err(SaveError::Key { aggregate, problem });
     }
     Ok(())
-}
-
-/// Writes all rows in key order, then appends all events. Returns the stored roots in the order of `roots`.
-async fn write_all(
-    table: &'static Table,
-    roots: &[&State],
-    changes: Vec<Change>,
-    joined: Option<&Tx>,
-    tx: ConnectionRef<'_>,
-) -> Result<Vec<(Node, Saved<()>)>, SaveFailure> {
-    let &Table { aggregate, sequence_name, .. } = table;
-    lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
-    let mut in_key_order: Vec<_> = changes.into_iter().enumerate().collect();
-    if roots.len() > 1 {
-        in_key_order.sort_by_cached_key(|(_, change)| {
-            // Rows with database-generated keys cannot conflict, so they go last.
-            let key = change.row.key().map(|key| format!("{key:?}"));
-            (key.is_none(), key)
-        });
-    }
-    let mut written = Vec::with_capacity(roots.len());
-    let mut earlier = EarlierWrites::default();
-    for (index, mut change) in in_key_order {
-        let stored = change.write(&mut earlier, tx).await?;
-        written.push((index, change, stored));
-    }
-    written.sort_by_key(|(index, ..)| *index);
-
-    let mut new_events = Vec::new();
-    let mut rows = Vec::with_capacity(roots.len());
-    for (root, (_, change, stored)) in roots.iter().zip(written) {
-        let aggregate_id = key::encode(aggregate, stored.row.key())?;
-        let queue = root.queue();
-        let resolved = change.resolve(queue, &stored.row)?;
-        let queue = resolved.as_ref().unwrap_or(queue);
-        let first = new_events.len();
-        new_events.extend(build_events(aggregate, sequence_name, &queue.events, &aggregate_id)?);
-        new_events.extend(build_changed(table, &change.transition, &aggregate_id, joined)?);
-        let timers = build_timers(aggregate, sequence_name, &queue.timers, &aggregate_id)?;
-        #[cfg(feature = "testing")]
-        super::races::run(tx, &timers).await.map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
-        rows.push((stored, aggregate_id, new_events.len() - first, timers));
-    }
-    let mut appended = append_events(aggregate, tx, &new_events).await?.into_iter();
-
-    let mut results = Vec::with_capacity(roots.len());
-    for (stored, aggregate_id, event_count, timers) in rows {
-        let events = appended.by_ref().take(event_count).collect();
-        let cancelled_timers = change_timers(aggregate, tx, timers).await?;
-        results.push((stored, Saved { model: (), aggregate_id, events, cancelled_timers, returned: () }));
-    }
-    Ok(results)
-}
-
-pub(super) fn build_events(
-    aggregate: &'static str,
-    sequence_name: &'static str,
-    pending: &[PendingEvent],
-    aggregate_id: &str,
-) -> Result<Vec<NewEvent>, SaveError> {
-    let tenancy = Tenancy::of(aggregate);
-    pending
-        .iter()
-        .map(|event| {
-            let event_type = event.event_type();
-            let event_id = event.event_id();
-            let payload = event.build().map_err(|source| SaveError::Payload { event_type, event_id, source })?;
-            let mut headers =
-                event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
-            if tenancy == Tenancy::Ignored {
-                headers.remove(TENANT_HEADER);
-            }
-            // The event may have been emitted in another scope.
-            let has_tenant = headers.contains_key(TENANT_HEADER);
-            tenancy.check(has_tenant).map_err(|problem| SaveError::tenant(aggregate, problem))?;
-            let (payload, headers) = if secret::has_secrets(event_type, event.schema_version(), &headers) {
-                let mut marked = Envelope::new(event_type, event.schema_version(), payload);
-                marked.context.headers = headers;
-                secret::mark(&mut marked).map_err(|source| SaveError::Payload { event_type, event_id, source })?;
-                (marked.payload, marked.context.headers)
-            } else {
-                (payload, headers)
-            };
-            let new_event = NewEvent {
-                event_id,
-                sequence_name,
-                aggregate_type: aggregate,
-                aggregate_id: aggregate_id.to_owned(),
-                event_type,
-                schema_version: event.schema_version(),
-                payload,
-                headers,
-                occurred_at: event.occurred_at(),
-            };
-            let length = new_event.sequence_id().chars().count();
-            if length > MAX_AGGREGATE_ID {
-                let problem = format!("tenant and key have {length} characters, but the limit is {MAX_AGGREGATE_ID}");
-                return Err(SaveError::Key { aggregate, problem });
-            }
-            Ok(new_event)
-        })
-        .collect()
-}
-
-/// Returns the change event of a write, if it needs one. `joined` is the caller's transaction.
-pub(super) fn build_changed(
-    table: &'static Table,
-    transition: &Transition,
-    aggregate_id: &str,
-    joined: Option<&Tx>,
-) -> Result<Option<NewEvent>, SaveError> {
-    let &Table { aggregate, sequence_name, .. } = table;
-    let Some(payload) = transition.payload(table) else { return Ok(None) };
-    let built = build_events(aggregate, sequence_name, &[PendingEvent::changed()], aggregate_id)?.pop();
-    let Some(mut event) = built.map(|event| NewEvent { payload, ..event }) else { return Ok(None) };
-    // A transaction that erases an aggregate and then clears its row must not store the old values again.
-    let key = with_tenant_prefix(aggregate_id, &event.headers);
-    if joined.is_some_and(|tx| tx.writes().erasures().iter().any(|(name, id)| *name == aggregate && *id == key)) {
-        erase_headers(&mut event.headers);
-        if erase_values(&mut event.payload) {
-            event.headers.insert(ERASED_HEADER.to_owned(), "true".to_owned());
-        }
-    }
-    #[cfg(feature = "testing")]
-    super::missing_events::record_change(table, &event, transition);
-    Ok(Some(event))
-}
-
-/// Fails if the declaration of `aggregate` does not allow its use in the current scope.
-pub(super) fn check_tenant(aggregate: &str) -> Result<(), SaveError> {
-    propagation::check_tenant(aggregate).map_err(|problem| SaveError::tenant(aggregate, problem))
-}
-
-/// Identifies an aggregate in the current scope.
-pub(super) fn timer_owner(aggregate: &'static str, sequence_name: &'static str, id: &str) -> Result<Owner, SaveError> {
-    check_tenant(aggregate)?;
-    Ok(Owner::new(aggregate, sequence_name, propagation::tenant_sequence_id(aggregate, id)))
-}
-
-pub(super) fn build_timers(
-    aggregate: &'static str,
-    sequence_name: &'static str,
-    pending: &[PendingTimer],
-    aggregate_id: &str,
-) -> Result<Vec<(Owner, TimerChange)>, SaveError> {
-    let mut changes = Vec::new();
-    for timer in pending {
-        let name = timer.name().to_owned();
-        let owner = timer_owner(aggregate, sequence_name, aggregate_id)?;
-        check_timer_name(&name)?;
-        let event = timer.event().map(std::slice::from_ref).unwrap_or_default();
-        let event = build_events(aggregate, sequence_name, event, aggregate_id)?.pop();
-        let Some((due_at, event)) = timer.due_at().zip(event) else {
-            changes.push((owner, TimerChange::Cancel(name)));
-            continue;
-        };
-        if event.headers.contains_key(secret::SECRET_HEADER) {
-            return Err(SaveError::Refused(format!(
-                "cannot schedule timer `{name}`: it would store the secret of `{}` until it fires; schedule another \
-                 event, and create the secret in its handler",
-                event.event_type
-            )));
-        }
-        // The event's tenant selects its sequence when it fires.
-        let key = with_tenant_prefix(aggregate_id, &event.headers).into_owned();
-        let timer = NewTimer { name, due_at, event };
-        changes.push((Owner::new(aggregate, sequence_name, key), TimerChange::Schedule(Box::new(timer))));
-    }
-    Ok(changes)
-}
-
-pub(crate) fn check_timer_name(name: &str) -> Result<(), SaveError> {
-    if !(1..=MAX_TIMER_NAME).contains(&name.chars().count()) || name.contains(char::is_control) {
-        return Err(SaveError::Invalid(format!(
-            "invalid timer name {name:?}: use 1 to 128 characters, without control characters",
-            name = excerpt(name)
-        )));
-    }
-    Ok(())
-}
-
-/// Applies `changes`, and returns the names of the timers that were cancelled in time.
-pub(super) fn change_timers<'t>(
-    aggregate: &'static str,
-    tx: ConnectionRef<'t>,
-    changes: Vec<(Owner, TimerChange)>,
-) -> BoxFuture<'t, Result<Vec<String>, SaveFailure>> {
-    Box::pin(async move {
-        let failure = |source| SaveFailure::from_append(aggregate, source, None);
-        let mut cancelled = Vec::new();
-        for (owner, change) in changes {
-            if timers::apply(&tx, &owner, &change).await.map_err(failure)?
-                && let TimerChange::Cancel(name) = change
-            {
-                cancelled.push(name);
-            }
-        }
-        Ok(cancelled)
-    })
-}
-
-/// Fails if `db` is the transaction of a projection.
-pub(super) fn check_may_append(db: ConnectionKind<'_>, aggregate: &'static str) -> Result<(), SaveError> {
-    match db {
-        ConnectionKind::Tx(tx) if tx.refuses_appends() => Err(SaveError::Refused(format!(
-            "cannot emit events, change timers or erase aggregate `{aggregate}` in a projection; use a consumer"
-        ))),
-        _ => Ok(()),
-    }
-}
-
-pub(super) async fn append_events(
-    aggregate: &'static str,
-    tx: ConnectionRef<'_>,
-    new_events: &[NewEvent],
-) -> Result<Vec<StoredEvent>, SaveFailure> {
-    let sequences = append(&tx, new_events).await.map_err(|source| {
-        // Each attempt gives a change event a new ID.
-        let first = new_events.iter().find(|event| event.event_type != CHANGED_EVENT);
-        let duplicate = first.filter(|_| is_duplicate_event(tx.get_database_backend(), &source));
-        SaveFailure::from_append(aggregate, source, duplicate.map(|event| event.event_id))
-    })?;
-    #[cfg(feature = "testing")]
-    super::races::record_events(new_events);
-    let stored = new_events.iter().zip(sequences);
-    Ok(stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect())
 }

@@ -35,6 +35,13 @@ impl Loaded {
         }
         Self { node, state }
     }
+
+    /// Like [`Self::new`], for a row that a group has locked. Its events block `unsaved`.
+    pub(super) fn in_group(table: &'static Table, node: Node, unsaved: &Arc<Unsaved>) -> Self {
+        let mut loaded = Self::new(table, node, None);
+        loaded.state.unsaved = Arc::downgrade(unsaved);
+        loaded
+    }
 }
 
 /// The persistence state and unsaved events of a root.

@@ -7,8 +7,8 @@ use super::{
     ConnectionKind,
     error::SaveError,
     key,
+    outgoing::{self, Outgoing, build_timers, check_may_append, timer_owner},
     pending::PendingTimer,
-    save::{build_timers, change_timers, check_may_append, timer_owner},
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
@@ -33,17 +33,18 @@ pub(super) fn change<'t>(
             }
             build_timers(aggregate, sequence_name, &[timer], &id)
         });
-        let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<String>, SaveFailure> {
+        let work = async move |tx: ConnectionRef<'_>| -> Result<bool, SaveFailure> {
             // The caller may already have written the row, so invalid input must fail the transaction.
             let changes = changes?;
             #[cfg(feature = "testing")]
             super::races::run(tx, &changes)
                 .await
                 .map_err(|source| SaveFailure::from_append(aggregate, source, None))?;
-            change_timers(aggregate, tx, changes).await
+            let receipts =
+                outgoing::store(aggregate, tx, vec![Outgoing { events: Vec::new(), timers: changes }]).await?;
+            Ok(receipts.iter().any(|receipt| !receipt.cancelled_timers.is_empty()))
         };
-        let (cancelled, _) = save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?;
-        Ok(!cancelled.is_empty())
+        Ok(save_transaction::run(aggregate, tx, EventIds::appended(&[]), work).await?.0)
     })
 }
 

@@ -53,14 +53,14 @@ impl PoolContext {
 
     /// Returns the part of this type, if it still has an owner.
     pub(super) fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
-        find_part(&self.parts.read().unwrap_or_else(PoisonError::into_inner))
+        find(&self.parts.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Shares `part` until its last owner drops it. If there already is one of its type, returns that as the error.
     pub(super) fn try_insert<T: Any + Send + Sync>(&self, part: T) -> Result<Arc<T>, Arc<T>> {
         let part = Arc::new(part);
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(existing) = find_part(&parts) {
+        if let Some(existing) = find(&parts) {
             return Err(existing);
         }
         parts.retain(|(_, other)| other.strong_count() > 0);
@@ -82,9 +82,19 @@ impl PoolContext {
     }
 }
 
-fn find_part<T: Any + Send + Sync>(parts: &[WeakPart]) -> Option<Arc<T>> {
+fn find<T: Any + Send + Sync>(parts: &[WeakPart]) -> Option<Arc<T>> {
     let (_, part) = parts.iter().find(|(id, _)| *id == TypeId::of::<T>())?;
     part.upgrade()?.downcast::<T>().ok()
+}
+
+/// Returns the part of this type in the context of `db`, if it still has an owner.
+pub(crate) fn find_part<T: Any + Send + Sync>(db: &DatabaseConnection) -> Option<Arc<T>> {
+    PoolContext::of(db).get()
+}
+
+/// Like [`find_part`], but creates a missing part.
+pub(crate) fn share_part<T: Any + Send + Sync>(db: &DatabaseConnection, create: impl FnOnce() -> T) -> Arc<T> {
+    PoolContext::of(db).get_or_create(create)
 }
 
 /// A pool together with its context.

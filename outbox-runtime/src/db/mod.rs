@@ -41,6 +41,7 @@ pub(crate) use classify::{
 pub(crate) use connection::ConnectionKind;
 pub use connection::{IsTx, NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use context::is_behind_pooler;
+pub(crate) use context::{find_part, share_part};
 pub(crate) use deadline::{with_deadlines, without_deadlines};
 #[cfg(any(feature = "relay", feature = "postgres"))]
 pub(crate) use dedicated::RelayPool;
@@ -61,7 +62,7 @@ pub(crate) use transaction::{
     atomic::AtomicSection,
     child_keys::ChildKeys,
     enclosing::{Enclosing, check_not_nested, drop_uncalled, in_effects},
-    guard::{TransactionGuard, begin, default_options, read_committed, read_only_snapshot},
+    guard::{TransactionGuard, begin, default_options, detach_acquire, read_committed, read_only_snapshot},
     liveness::{Liveness, PROBE},
     session::Session,
     spawn_on_drop::SpawnOnDrop,

@@ -10,7 +10,7 @@ use std::{
 
 use sea_orm::{
     DatabaseConnection, DatabaseConnectionType, DbBackend,
-    sqlx::{Database, Pool},
+    sqlx::{Database, Pool, pool::CloseEvent},
 };
 
 /// Starts closing the connections of `db` that are not in use.
@@ -46,6 +46,20 @@ pub(super) fn connect_options(db: &DatabaseConnection) -> Weak<dyn Any + Send + 
         _ => Arc::new(()),
     };
     Arc::downgrade(&options)
+}
+
+/// Returns a future that completes when the pool is closed, or `None` for a mock.
+#[allow(clippy::match_wildcard_for_single_variants, reason = "the variants depend on SeaORM's features")]
+pub(crate) fn closed(db: &DatabaseConnection) -> Option<CloseEvent> {
+    match &db.inner {
+        #[cfg(feature = "postgres")]
+        DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Some(db.get_postgres_connection_pool().close_event()),
+        #[cfg(feature = "mysql")]
+        DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Some(db.get_mysql_connection_pool().close_event()),
+        #[cfg(feature = "sqlite")]
+        DatabaseConnectionType::SqlxSqlitePoolConnection(_) => Some(db.get_sqlite_connection_pool().close_event()),
+        _ => None,
+    }
 }
 
 /// Returns whether `db` is a pool of connections to PostgreSQL or MySQL, which a mock is not.
@@ -90,17 +104,17 @@ impl PoolInfo {
 
 /// The connections of a PostgreSQL or MySQL pool at one moment.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Usage {
-    pub(super) max: usize,
+pub(crate) struct Usage {
+    pub(crate) max: usize,
     /// Includes the connections that are being opened.
-    pub(super) size: usize,
-    pub(super) idle: usize,
+    pub(crate) size: usize,
+    pub(crate) idle: usize,
     pub(super) is_closed: bool,
 }
 
 impl Usage {
     #[allow(clippy::match_single_binding, reason = "the variants depend on SeaORM's features")]
-    pub(super) fn of(db: &DatabaseConnection) -> Self {
+    pub(crate) fn of(db: &DatabaseConnection) -> Self {
         match &db.inner {
             #[cfg(feature = "postgres")]
             DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::new(db.get_postgres_connection_pool()),

@@ -10,15 +10,22 @@ use super::diff::Transition;
 use crate::{
     aggregate::{
         ConnectionKind, OutboxConnection,
+        bulk::{
+            connection::RowConnection,
+            hooks::{RowWrite, write_one},
+            request::Action,
+            seat::Seat,
+        },
         children::relation::Table,
         entity::ActiveRow,
         error::{LoadError, ModifyError, SaveError, WriteError},
+        group::Call,
         key,
         load::KeyOf,
         modify::delete_by_key,
+        outgoing::{self, Outgoing, build_changed, check_may_append, check_tenant},
         root::Aggregate,
-        row::RowWriter,
-        save::{SaveFuture, append_events, build_changed, check_may_append, check_tenant},
+        save::SaveFuture,
         save_transaction::{self, EventIds, SaveFailure},
         untyped::{UntypedRow, integer, integer_like},
     },
@@ -64,7 +71,7 @@ pub trait Tracked: Aggregate {
     ///
     /// Returns a [`SaveError`] if a statement or hook fails, or the key, tenant or a header is invalid.
     fn insert<C: OutboxConnection>(db: &C, row: Self::Row) -> BoxFuture<'_, Result<Self::Model, SaveError>> {
-        into_model::<Self>(write(Self::__table(), Box::new(row), Write::Insert, db.connection_kind()))
+        into_model::<Self>(write(Self::__table(), Box::new(row), Action::Insert, db.connection_kind()))
     }
 
     /// Updates the `Set` columns of `row` like `ActiveModelTrait::update`. It first locks and reads the stored row, which
@@ -78,7 +85,7 @@ pub trait Tracked: Aggregate {
     /// Returns [`SaveError::NotFound`] if the row does not exist, and [`SaveError::Conflict`] if it has another version.
     /// Otherwise fails like [`insert`](Self::insert).
     fn update<C: OutboxConnection>(db: &C, row: Self::Row) -> BoxFuture<'_, Result<Self::Model, SaveError>> {
-        into_model::<Self>(write(Self::__table(), Box::new(row), Write::Update, db.connection_kind()))
+        into_model::<Self>(write(Self::__table(), Box::new(row), Action::Update, db.connection_kind()))
     }
 
     /// Locks and loads the root, and calls its `delete`. That runs the hooks, deletes the children and cancels the timers.
@@ -105,12 +112,6 @@ fn into_model<A: Aggregate>(written: SaveFuture<'_, UntypedRow>) -> SaveFuture<'
     })
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Write {
-    Insert,
-    Update,
-}
-
 /// The result of [`write_on`].
 struct Written {
     /// The row that `after_save` has returned.
@@ -123,7 +124,7 @@ struct Written {
 fn write<'a>(
     table: &'static Table,
     row: ActiveRow,
-    write: Write,
+    action: Action,
     db: ConnectionKind<'a>,
 ) -> SaveFuture<'a, UntypedRow> {
     Box::pin(async move {
@@ -137,7 +138,7 @@ fn write<'a>(
         if joined.is_some_and(Tx::has_open_savepoint) {
             return Err(SaveError::savepoint_open(aggregate));
         }
-        if write == Write::Update && row.key().is_none() {
+        if action == Action::Update && row.key().is_none() {
             return Err(SaveError::Key {
                 aggregate,
                 problem: "the key of the `ActiveModel` is `NotSet`; set it".into(),
@@ -145,10 +146,7 @@ fn write<'a>(
         }
         #[cfg(feature = "testing")]
         let given = row.duplicate();
-        let is_mock = joined.map_or_else(|| db.is_mock_connection(), Tx::is_mock);
-        let work = async move |tx: ConnectionRef<'_>| write_on(table, row, write, is_mock, joined, tx).await;
-        let saved = save_transaction::run(aggregate, db, EventIds::appended(&[]).with_changes(table), work);
-        let (written, _) = saved.instrument(span::save(aggregate, 1)).await?;
+        let written = write_any(table, row, action, db).instrument(span::save(aggregate, 1)).await?;
         #[cfg(feature = "testing")]
         crate::aggregate::missing_events::record_active_model(
             db,
@@ -165,39 +163,73 @@ fn write<'a>(
     })
 }
 
-/// Boxed, so that the caller's future is provably `Send` for every lifetime of `tx`.
+async fn write_any(
+    table: &'static Table,
+    row: ActiveRow,
+    action: Action,
+    db: ConnectionKind<'_>,
+) -> Result<Written, SaveError> {
+    let call = Call::start(db, table, &|| row.key().filter(|_| action == Action::Update));
+    let (Some(call), ConnectionKind::Pool(pool)) = (call, db) else { return write_alone(table, row, action, db).await };
+    if call.should_share() {
+        let seat = Seat::default();
+        let work =
+            write_on(table, row.duplicate(), action, None, RowConnection::seated(&seat, ConnectionRef::pool(pool)));
+        if let Some((written, _)) = call.share(&seat, Box::pin(async move { work.await.ok() })).await? {
+            return Ok(written);
+        }
+    }
+    call.alone(write_alone(table, row, action, db)).await
+}
+
+fn write_alone<'a>(
+    table: &'static Table,
+    row: ActiveRow,
+    action: Action,
+    db: ConnectionKind<'a>,
+) -> SaveFuture<'a, Written> {
+    Box::pin(async move {
+        let &Table { aggregate, sequence_name, .. } = table;
+        let joined = db.as_tx();
+        let is_mock = joined.map_or_else(|| db.is_mock_connection(), Tx::is_mock);
+        let work = async move |tx: ConnectionRef<'_>| -> Result<Written, SaveFailure> {
+            lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
+            let (written, events) = write_on(table, row, action, joined, RowConnection::new(tx, is_mock)).await?;
+            outgoing::store(aggregate, tx, vec![events]).await?;
+            Ok(written)
+        };
+        Ok(save_transaction::run(aggregate, db, EventIds::appended(&[]).with_changes(table), work).await?.0)
+    })
+}
+
+/// Writes the row, and builds its change event. Boxed, so that the caller's future is provably `Send`.
 fn write_on<'t>(
     table: &'static Table,
     mut row: ActiveRow,
-    write: Write,
-    is_mock: bool,
+    action: Action,
     joined: Option<&'t Tx>,
-    tx: ConnectionRef<'t>,
-) -> BoxFuture<'t, Result<Written, SaveFailure>> {
+    rows: RowConnection<'t>,
+) -> BoxFuture<'t, Result<(Written, Outgoing), SaveFailure>> {
     Box::pin(async move {
-        let &Table { aggregate, sequence_name, entity, .. } = table;
+        let &Table { aggregate, entity, .. } = table;
         let failure = |error| SaveFailure::from_write(aggregate, error, false);
-        let writer = RowWriter::new(table.parts().map_err(failure)?.0, entity).allow_rounding();
-        lock_shared_sequence(&tx, sequence_name).await.map_err(|source| SaveError::Db { aggregate, source })?;
-        let has_triggers = entity.table().has_triggers(tx.get_database_backend(), false).filter(|_| !is_mock);
-        let (before, outcome) = match write {
-            Write::Insert => (None, writer.insert(row, has_triggers, tx).await),
-            Write::Update => {
-                let before = writer.lock(row.key(), None, tx).await.map_err(failure)?;
-                advance_version(table, &mut row, &before).map_err(failure)?;
-                (Some(before), writer.update(row, None, has_triggers, tx).await)
-            }
-        };
-        let mut outcome = outcome.map_err(failure)?;
-        if outcome.has_side_effects && !is_mock {
-            let read = writer.read_back(outcome, before.is_none(), tx).await;
+        let writer = table.writer().map_err(failure)?.allow_rounding();
+        let has_triggers = entity.table().has_triggers(rows.backend(), false).filter(|_| !rows.is_mock());
+        let mut before = None;
+        if action == Action::Update {
+            let stored = before.insert(rows.lock(writer, row.key(), Vec::new()).await.map_err(failure)?);
+            advance_version(table, &mut row, stored).map_err(failure)?;
+        }
+        let write = RowWrite::new(row, Vec::new());
+        let mut outcome = write_one(writer, action, write, has_triggers, rows).await.map_err(failure)?;
+        if outcome.has_side_effects && !rows.is_mock() {
+            let read = rows.read_back(writer, outcome, before.is_none()).await;
             outcome = read.map_err(|error| SaveFailure::from_write(aggregate, error, true))?;
         }
         let aggregate_id = key::encode(aggregate, outcome.stored.key())?;
         let transition = Transition { before, after: Some(outcome.stored) };
-        let event = build_changed(table, &transition, &aggregate_id, joined)?;
-        append_events(aggregate, tx, event.as_slice()).await?;
-        Ok(Written { row: outcome.row, aggregate_id, transition })
+        let events = Vec::from_iter(build_changed(table, &transition, &aggregate_id, joined)?);
+        Ok((Written { row: outcome.row, aggregate_id, transition }, Outgoing { events, timers: Vec::new() }))
     })
 }
 

@@ -11,12 +11,10 @@ pub(super) mod deleted;
 pub(super) mod fields;
 mod foreign_key;
 pub(super) mod ignored;
-mod insert;
 pub(super) mod plan;
 mod position;
 #[cfg(feature = "testing")]
 pub(super) mod preview;
 pub(super) mod relation;
 pub(super) mod reparenting;
-pub(super) mod statements;
 pub(super) mod write;

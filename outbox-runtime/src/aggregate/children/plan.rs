@@ -30,7 +30,7 @@ pub(super) struct Old {
 }
 
 /// A child that the root has now.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Current {
     /// The row as the application left it.
     pub(super) given: UntypedRow,
@@ -67,7 +67,7 @@ pub(in crate::aggregate) struct Parent<'a> {
 }
 
 /// The changes to one relation.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(in crate::aggregate) struct Plan {
     pub(super) relation: &'static Relation,
     /// Grouped by parent, in the order of each list.

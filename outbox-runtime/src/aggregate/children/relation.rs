@@ -8,17 +8,14 @@ use sea_orm::{
     sea_query::Expr,
 };
 
-use super::{
-    foreign_key::{ForeignKey, ParentTable},
-    statements::Statements,
-};
+use super::foreign_key::{ForeignKey, ParentTable};
 use crate::aggregate::{
     changes::list::TrackedColumn,
     columns::{Columns, ListedField},
     entity::{AnyEntity, entity_of},
     error::WriteError,
     ignored::Equality,
-    row::{RowWriter, update_lock},
+    row::{Fields, RowWriter, update_lock},
     untyped::{Node, UntypedRow, integer, integer_like},
 };
 
@@ -126,6 +123,15 @@ impl Table {
         }
     }
 
+    pub(in crate::aggregate) fn writer(&self) -> Result<RowWriter<'_>, WriteError> {
+        Ok(RowWriter::new(self.parts()?.0, self.entity))
+    }
+
+    /// Returns the tables of the root and of all its children.
+    pub(in crate::aggregate) fn writers(&self) -> Result<Vec<RowWriter<'_>>, WriteError> {
+        Ok([self.writer()?].into_iter().chain(self.descendants().into_iter().map(Relation::writer)).collect())
+    }
+
     pub(in crate::aggregate) fn has_generated_columns(&self) -> bool {
         self.layout.as_ref().is_ok_and(|(columns, _)| !columns.generated.is_empty())
     }
@@ -202,7 +208,6 @@ pub struct Relation {
     pub(super) position: Option<usize>,
     is_single: bool,
     pub(super) entity: &'static dyn AnyEntity,
-    pub(super) statements: Box<dyn Statements>,
     pub(super) nested: Vec<Relation>,
 }
 
@@ -228,7 +233,6 @@ impl Relation {
             position: None,
             is_single: false,
             entity: entity_of::<E::ActiveModel>(),
-            statements: Box::new(E::default()),
             nested: Vec::new(),
         };
         let Some(definition) = definition else {
@@ -324,9 +328,14 @@ impl Relation {
     }
 
     /// Returns the condition that a row references one of `parents`.
-    pub(super) fn references(&self, parents: &[UntypedRow]) -> Expr {
+    fn references(&self, parents: &[UntypedRow]) -> Expr {
         let keys = parents.iter().map(|parent| self.foreign_key.iter().map(|&(_, to)| parent.get(to)).collect());
-        self.statements.is_in(&self.foreign_key_columns(), keys.collect())
+        self.writer().is_in(&self.foreign_key_columns(), keys.collect())
+    }
+
+    /// Returns the foreign key of a child of `parent`.
+    pub(super) fn foreign_key_to(&self, parent: &UntypedRow) -> Fields {
+        self.foreign_key.iter().map(|&(from, to)| (from, parent.get(to))).collect()
     }
 
     pub(super) fn position_of(&self, row: &UntypedRow) -> Option<i128> {
@@ -358,7 +367,8 @@ impl Relation {
     ) -> Result<Vec<Vec<UntypedRow>>, WriteError> {
         let mut groups = Vec::with_capacity(parents.len());
         for parents in parents.chunks(PARENTS_PER_QUERY) {
-            let mut query = self.statements.select(self.references(parents));
+            let mut query = self.entity.select_all();
+            query.and_where(self.references(parents));
             if latest && self.is_shared {
                 query.lock(update_lock(db));
             }

@@ -15,34 +15,39 @@
 //! Children have no version column. Each update and delete instead requires the foreign key that was loaded, so a child
 //! that another transaction has deleted or moved to another parent causes a conflict.
 
-use std::{collections::HashSet, slice};
+use std::collections::HashSet;
 
 use futures_util::future::BoxFuture;
 
 use super::{
-    insert::insert_all,
     plan::{Current, Old, Plan, set_position},
     position::{PositionWrite, order_updates},
     relation::{Relation, reference},
 };
-use crate::{
-    aggregate::{
-        error::WriteError,
-        row::{RowWriter, delete_row},
-        stored::WrittenRow,
-        untyped::UntypedRow,
+use crate::aggregate::{
+    bulk::{
+        connection::RowConnection,
+        hooks::{RowWrite, write_all},
+        request::Action,
     },
-    db::ConnectionRef,
+    error::WriteError,
+    row::RowWriter,
+    stored::WrittenRow,
+    untyped::{UntypedRow, integer_like},
 };
 
 type RowFuture<'a> = BoxFuture<'a, Result<(), WriteError>>;
 
 /// Writes the children of `root`, and leaves the stored rows in `plans`.
-pub(in crate::aggregate) fn write<'a>(plans: &'a mut [Plan], root: UntypedRow, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+pub(in crate::aggregate) fn write<'a>(
+    plans: &'a mut [Plan],
+    root: UntypedRow,
+    rows: RowConnection<'a>,
+) -> RowFuture<'a> {
     Box::pin(async move {
-        delete_removed(plans, &[], &HashSet::new(), tx).await?;
-        update_and_insert(plans, vec![root], tx).await?;
-        delete_emptied(plans, tx).await
+        delete_removed(plans, &[], &HashSet::new(), rows).await?;
+        update_and_insert(plans, vec![root], rows).await?;
+        delete_emptied(plans, rows).await
     })
 }
 
@@ -56,10 +61,10 @@ pub(in crate::aggregate) fn written_rows(plans: &[Plan]) -> Vec<WrittenRow> {
 /// A parent may reference one of its children, such as a customer's default address. Children are deleted before their
 /// parent, which that reference would prevent.
 pub(in crate::aggregate) async fn release_children(
-    writer: RowWriter<'_>,
+    writer: RowWriter<'static>,
     parent: &UntypedRow,
     plans: &[Plan],
-    tx: ConnectionRef<'_>,
+    rows: RowConnection<'_>,
 ) -> Result<(), WriteError> {
     let mut released = parent.clone();
     for plan in plans {
@@ -71,8 +76,12 @@ pub(in crate::aggregate) async fn release_children(
             }
         }
     }
-    writer.try_update(writer.diff(&released, Some(parent))?, None, tx).await?;
-    Ok(())
+    let write = RowWrite::new(writer.diff(&released, Some(parent))?, Vec::new()).without_hooks();
+    match write_all(writer, Action::Update, vec![write], rows).await {
+        // The delete of the parent reports this.
+        Ok(_) | Err(WriteError::NotFound { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Runs the first pass. `parents` are the current rows one level up, and `removed_parents` are the indices of that
@@ -81,40 +90,40 @@ fn delete_removed<'a>(
     plans: &'a mut [Plan],
     parents: &'a [Current],
     removed_parents: &'a HashSet<usize>,
-    tx: ConnectionRef<'a>,
+    rows: RowConnection<'a>,
 ) -> RowFuture<'a> {
     Box::pin(async move {
         for plan in plans.iter_mut().rev() {
             let removed = plan.removed.iter().map(|old| old.index).collect();
             if plan.nested.iter().any(|nested| !nested.relation.back_references.is_empty()) {
                 for old in &plan.removed {
-                    release_children(plan.relation.writer(), &old.row, &plan.nested, tx).await?;
+                    release_children(plan.relation.writer(), &old.row, &plan.nested, rows).await?;
                 }
             }
-            delete_removed(&mut plan.nested, &plan.current, &removed, tx).await?;
-            delete(plan.relation, &plan.removed, tx).await?;
-            move_to_new_parents(plan, parents, removed_parents, tx).await?;
+            delete_removed(&mut plan.nested, &plan.current, &removed, rows).await?;
+            delete(plan.relation, &plan.removed, rows).await?;
+            move_to_new_parents(plan, parents, removed_parents, rows).await?;
         }
         Ok(())
     })
 }
 
-fn delete_emptied<'a>(plans: &'a [Plan], tx: ConnectionRef<'a>) -> RowFuture<'a> {
+fn delete_emptied<'a>(plans: &'a [Plan], rows: RowConnection<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         for plan in plans.iter().rev() {
-            delete_emptied(&plan.nested, tx).await?;
-            delete(plan.relation, &plan.emptied, tx).await?;
+            delete_emptied(&plan.nested, rows).await?;
+            delete(plan.relation, &plan.emptied, rows).await?;
         }
         Ok(())
     })
 }
 
-async fn delete(relation: &Relation, rows: &[Old], tx: ConnectionRef<'_>) -> Result<(), WriteError> {
-    for old in rows {
-        let condition = relation.references(slice::from_ref(&old.parent));
-        delete_row(relation.entity.to_active(&old.row)?, Some(condition), tx).await?;
+async fn delete(relation: &'static Relation, removed: &[Old], rows: RowConnection<'_>) -> Result<(), WriteError> {
+    let mut writes = Vec::with_capacity(removed.len());
+    for old in removed {
+        writes.push(RowWrite::new(relation.entity.to_active(&old.row)?, relation.foreign_key_to(&old.parent)));
     }
-    Ok(())
+    write_all(relation.writer(), Action::Delete, writes, rows).await.map(drop)
 }
 
 /// Moves the children that outlive a removed parent to their new parent, at spare positions, so that the old parent can
@@ -123,10 +132,11 @@ async fn move_to_new_parents(
     plan: &mut Plan,
     parents: &[Current],
     removed_parents: &HashSet<usize>,
-    tx: ConnectionRef<'_>,
+    rows: RowConnection<'_>,
 ) -> Result<(), WriteError> {
     let relation = plan.relation;
     let mut spare = highest_position(plan).unwrap_or(0);
+    let mut writes = Vec::new();
     for child in &mut plan.current {
         let (Some(old), Some(parent)) = (&mut child.old, parents.get(child.parent)) else { continue };
         if removed_parents.contains(&old.parent_index) {
@@ -135,21 +145,21 @@ async fn move_to_new_parents(
             set_position(relation, &mut old.row, spare)?;
             let mut reparented = old.row.clone();
             relation.attach(&mut reparented, &parent.row)?;
-            update_without_hooks(relation, &reparented, &loaded, &old.parent, tx).await?;
+            writes.push(change(relation, &reparented, &loaded, &old.parent)?.without_hooks());
             old.parent = parent.row.clone();
         }
     }
-    Ok(())
+    write_all(relation.writer(), Action::Update, writes, rows).await.map(drop)
 }
 
-fn update_and_insert<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, tx: ConnectionRef<'a>) -> RowFuture<'a> {
+fn update_and_insert<'a>(plans: &'a mut [Plan], parents: Vec<UntypedRow>, rows: RowConnection<'a>) -> RowFuture<'a> {
     Box::pin(async move {
         for plan in plans {
             attach(plan, &parents)?;
-            update(plan, tx).await?;
-            insert(plan, tx).await?;
-            let rows = plan.current.iter().map(|child| child.row.clone()).collect();
-            update_and_insert(&mut plan.nested, rows, tx).await?;
+            update(plan, rows).await?;
+            insert(plan, rows).await?;
+            let stored = plan.current.iter().map(|child| child.row.clone()).collect();
+            update_and_insert(&mut plan.nested, stored, rows).await?;
         }
         Ok(())
     })
@@ -165,26 +175,38 @@ pub(super) fn attach(plan: &mut Plan, parents: &[UntypedRow]) -> Result<(), Writ
     Ok(())
 }
 
-async fn update(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+async fn update(plan: &mut Plan, rows: RowConnection<'_>) -> Result<(), WriteError> {
     let relation = plan.relation;
     let mut spare = highest_position(plan).unwrap_or(0) + 1;
+    let mut writes = Vec::new();
     if relation.position.is_some() {
         for old in &mut plan.emptied {
-            move_to_spare(relation, old, spare, tx).await?;
+            writes.push(move_to_spare(relation, old, spare)?);
             spare += 1;
         }
     }
+    write_all(relation.writer(), Action::Update, writes, rows).await?;
+
     let mut changed: Vec<_> =
         plan.current.iter_mut().filter(|child| child.old.is_some() && child.is_changed()).collect();
+    let (mut writes, mut updated) = (Vec::new(), Vec::new());
     for step in update_order(relation, &changed) {
         let (PositionWrite::Vacate(index) | PositionWrite::Update(index)) = step;
         let Some(Current { row, old: Some(old), .. }) = changed.get_mut(index) else { continue };
-        if let PositionWrite::Vacate(_) = step {
-            move_to_spare(relation, old, spare, tx).await?;
+        let write = if let PositionWrite::Vacate(_) = step {
+            move_to_spare(relation, old, spare)?
         } else {
-            let condition = relation.references(slice::from_ref(&old.parent));
-            let writer = relation.writer();
-            *row = writer.update(writer.diff(row, Some(&old.row))?, Some(condition), None, tx).await?.row;
+            updated.push(index);
+            change(relation, row, &old.row, &old.parent)?
+        };
+        // Rows that share a statement all leave their positions at once, so each needs a spare one of its own.
+        let moved = relation.position.filter(|&column| write.row.value(column).is_set());
+        let own = moved.and_then(|column| Some((column, integer_like(&row.get(column), spare + 1 + index as i128)?)));
+        writes.push(RowWrite { spare: own, ..write });
+    }
+    for (index, outcome) in updated.into_iter().zip(write_all(relation.writer(), Action::Update, writes, rows).await?) {
+        if let Some(child) = changed.get_mut(index) {
+            child.row = outcome.row;
         }
     }
     Ok(())
@@ -205,37 +227,31 @@ fn update_order(relation: &Relation, changed: &[&mut Current]) -> Vec<PositionWr
 }
 
 /// Frees a row's position for another row, ahead of its own update or delete.
-async fn move_to_spare(
-    relation: &Relation,
-    old: &mut Old,
-    spare: i128,
-    tx: ConnectionRef<'_>,
-) -> Result<(), WriteError> {
+fn move_to_spare(relation: &Relation, old: &mut Old, spare: i128) -> Result<RowWrite, WriteError> {
     let loaded = old.row.clone();
     set_position(relation, &mut old.row, spare)?;
-    update_without_hooks(relation, &old.row, &loaded, &old.parent, tx).await
+    Ok(change(relation, &old.row, &loaded, &old.parent)?.without_hooks())
 }
 
-async fn update_without_hooks(
+/// Returns the update from `loaded` to `row`, which requires that the child still belongs to `parent`.
+fn change(
     relation: &Relation,
     row: &UntypedRow,
     loaded: &UntypedRow,
     parent: &UntypedRow,
-    tx: ConnectionRef<'_>,
-) -> Result<(), WriteError> {
-    let writer = relation.writer();
-    let condition = relation.references(slice::from_ref(parent));
-    let has_matched = writer.try_update(writer.diff(row, Some(loaded))?, Some(condition), tx).await?;
-    if has_matched { Ok(()) } else { Err(WriteError::Conflict { hook_ran_sql: false }) }
+) -> Result<RowWrite, WriteError> {
+    Ok(RowWrite::new(relation.writer().diff(row, Some(loaded))?, relation.foreign_key_to(parent)))
 }
 
-async fn insert(plan: &mut Plan, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
+async fn insert(plan: &mut Plan, rows: RowConnection<'_>) -> Result<(), WriteError> {
     let new: Vec<_> = plan.current.iter_mut().filter(|child| child.old.is_none()).collect();
     let writer = plan.relation.writer();
-    let rows = new.iter().map(|child| writer.new_row(&child.row, &child.omitted)).collect::<Result<_, _>>()?;
-    let stored = insert_all(plan.relation, rows, tx).await?;
-    for (child, row) in new.into_iter().zip(stored) {
-        child.row = row;
+    let mut inserts = Vec::with_capacity(new.len());
+    for child in &new {
+        inserts.push(RowWrite::new(writer.new_row(&child.row, &child.omitted)?, Vec::new()));
+    }
+    for (child, outcome) in new.into_iter().zip(write_all(writer, Action::Insert, inserts, rows).await?) {
+        child.row = outcome.row;
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! Keyset pagination. Only the database orders keys, because their order depends on its collation.
 
 use sea_orm::{
-    ColumnTrait as _, ColumnType, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, EntityTrait,
-    Iterable as _, PrimaryKeyToColumn, PrimaryKeyTrait, QueryFilter as _, QueryResult, QuerySelect, QueryTrait as _,
-    Select, TryGetableMany, Value,
+    ColumnTrait, ColumnType, ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, EntityTrait, Iterable as _,
+    PrimaryKeyToColumn, PrimaryKeyTrait, QueryFilter as _, QueryResult, QuerySelect, QueryTrait as _, Select,
+    TryGetableMany, Value,
     sea_query::{BinOper, Expr, ExprTrait as _, IntoValueTuple as _, ValueTuple},
 };
 
-use crate::{aggregate::children::statements::is_in, db::ConnectionRef};
+use crate::db::ConnectionRef;
 
 /// A query whose rows are read in key order.
 #[derive(Debug)]
@@ -132,4 +132,11 @@ fn key_columns<E: EntityTrait>() -> Vec<E::Column> {
 fn decode_key<E: EntityTrait>(row: &QueryResult) -> Result<ValueTuple, DbErr> {
     let key: <E::PrimaryKey as PrimaryKeyTrait>::ValueType = TryGetableMany::try_get_many_by_index(row)?;
     Ok(key.into_value_tuple())
+}
+
+fn is_in<C: ColumnTrait>(columns: &[C], tuples: Vec<Vec<Value>>) -> Expr {
+    let tuples = tuples
+        .into_iter()
+        .map(|values| Expr::tuple(columns.iter().zip(values).map(|(column, value)| column.save_as(Expr::val(value)))));
+    sea_orm::ExprTrait::is_in(Expr::tuple(columns.iter().map(|column| Expr::col(column.as_column_ref()))), tuples)
 }

@@ -31,7 +31,7 @@ pub(crate) struct Enclosing {
 }
 
 impl Enclosing {
-    pub(super) fn new(db: &DatabaseConnection) -> Self {
+    pub(crate) fn new(db: &DatabaseConnection) -> Self {
         Self { pool: PoolInfo::of(db), unsaved: Arc::default() }
     }
 

@@ -24,13 +24,27 @@ use crate::{
         dedicated::PoolSelector,
         dialect::Dialect,
         error::TxError,
+        pool::PoolInfo,
         pooler,
         schemas::{MARKER, Schemas},
         sql::{Reach, Refusal, impact_of},
         write_lock::WaiterPermit,
     },
-    task::spawn_on,
+    task::{spawn, spawn_on},
 };
+
+tokio::task_local! {
+    static DETACHED_POOL: PoolInfo;
+}
+
+/// Makes the transactions of `db` in `future` acquire their connections in another task, which has none of the
+/// caller's task-local values.
+pub(crate) fn detach_acquire<F: Future>(
+    db: &DatabaseConnection,
+    future: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    DETACHED_POOL.scope(PoolInfo::of(db), future)
+}
 
 /// Returns options for `READ COMMITTED`, so that statements see everything committed before a lock was acquired.
 ///
@@ -93,7 +107,7 @@ async fn begin_on(pool: PoolRef<'_>, mut options: TransactionOptions) -> Result<
         }
     }
     let (db, is_behind_pooler, is_guarded) = (pool.db.clone(), pool.is_behind_pooler(), deadline::applies_to(pool));
-    let future = Box::pin(async move {
+    let mut future: BoxFuture<'static, _> = Box::pin(async move {
         if !is_behind_pooler {
             let result = db.begin_with_options(options).await;
             drop(waiter);
@@ -104,6 +118,11 @@ async fn begin_on(pool: PoolRef<'_>, mut options: TransactionOptions) -> Result<
         tx.execute_unprepared(&preamble).await?;
         Ok(TransactionGuard::new(&db, tx, is_guarded))
     });
+    if DETACHED_POOL.try_with(|detached| *detached == PoolInfo::of(pool.db)).unwrap_or(false) {
+        let task = spawn(future);
+        let message = "a callback of the pool has panicked; after `group_writes`, it cannot read task-local values";
+        future = Box::pin(async move { task.await.unwrap_or_else(|_| Err(DbErr::Custom(message.into()))) });
+    }
     if is_guarded {
         return deadline::run(pool.db, future).await.map_err(TxError::Begin);
     }

@@ -11,10 +11,23 @@ use super::{
     registry::{Entry, Registry},
     scope::ConsumerScope,
 };
-use crate::db::{
-    ConnectionRef, Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, is_permission_denied,
-    read_committed,
+use crate::{
+    db::{
+        ConnectionRef, Decode as _, Dialect, FromRow, StoreError, TxError, autocommit, begin, is_permission_denied,
+        read_committed,
+    },
+    store::outbox::append::dialect_of,
 };
+
+/// The properties of a table that make the order or the grouping of its writes observable.
+#[derive(Default)]
+pub(crate) struct Properties {
+    /// It has a trigger or a policy, is a view, or has no primary key for MySQL to seek in.
+    pub(crate) needs_single_rows: bool,
+    pub(crate) defers_checks: bool,
+    /// The primary key does not count.
+    pub(crate) has_unique_index: bool,
+}
 
 /// The unquoted name of a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,9 +93,52 @@ impl Table {
     /// Describes a property of the table that could make its rows depend on where transactions end.
     pub(crate) async fn batching_obstacle(&self, db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
         let dialect = Dialect::of(db)?;
-        let statement = match dialect {
+        let (sql, values) = self.obstacles(dialect);
+        let found = autocommit::fetch_all::<String>(db, &dialect.statement(sql, values)).await?;
+        Ok(found.into_iter().min().map(|property| format!("table `{self}` {property}")))
+    }
+
+    /// Adds this table's properties to `found`. `key` is the first column by which its rows are identified.
+    pub(crate) async fn add_properties(
+        &self,
+        key: &str,
+        found: &mut Properties,
+        tx: &impl ConnectionTrait,
+    ) -> Result<(), DbErr> {
+        let dialect = dialect_of(tx)?;
+        let (obstacles, mut values) = self.obstacles(dialect);
+        let indexes = match dialect {
+            Dialect::Postgres => {
+                "SELECT 'unique' FROM pg_index
+                 WHERE indrelid = ANY (ARRAY(SELECT id FROM parts)) AND (indisunique OR indisexclusion) AND NOT indisprimary"
+            }
+            Dialect::MySql => {
+                values.push(key.into());
+                "SELECT CAST(IF(index_name = 'PRIMARY', 'keyed', 'unique') AS CHAR) FROM information_schema.statistics
+                 WHERE table_name = $1 AND table_schema = COALESCE($2, DATABASE()) AND non_unique = 0
+                   AND (index_name <> 'PRIMARY' OR column_name = $3)"
+            }
+            Dialect::Sqlite => r#"SELECT 'unique' FROM pragma_index_list($1) WHERE "unique" AND origin <> 'pk'"#,
+        };
+        let statement = dialect.statement(format!("{obstacles} UNION ALL {indexes}"), values);
+        let mut can_seek = dialect != Dialect::MySql;
+        for property in tx.query_all_raw(statement).await?.decode::<String>()? {
+            match property.as_str() {
+                "keyed" => can_seek = true,
+                "unique" => found.has_unique_index = true,
+                "has a deferrable constraint" => found.defers_checks = true,
+                _ => found.needs_single_rows = true,
+            }
+        }
+        found.needs_single_rows |= !can_seek;
+        Ok(())
+    }
+
+    /// Returns a query with a phrase for each trigger, policy, view or deferrable constraint.
+    fn obstacles(&self, dialect: Dialect) -> (&'static str, Vec<Value>) {
+        match dialect {
             // Every deferrable constraint has an internal trigger, also on the table that a foreign key refers to.
-            Dialect::Postgres => dialect.statement(
+            Dialect::Postgres => (
                 "WITH RECURSIVE parts (id) AS (
                    SELECT to_regclass($1)::oid UNION SELECT inhrelid FROM pg_inherits JOIN parts ON inhparent = id)
                  SELECT CASE WHEN relrowsecurity THEN 'has row-level security' WHEN relkind = 'v' THEN 'is a view'
@@ -90,26 +146,24 @@ impl Table {
                  FROM pg_class c LEFT JOIN pg_trigger ON tgrelid = c.oid AND (tgdeferrable OR NOT tgisinternal)
                  WHERE c.oid = ANY (ARRAY(SELECT id FROM parts))
                    AND (relrowsecurity OR relkind = 'v' OR tgrelid IS NOT NULL)",
-                [self.quoted(dialect).into()],
+                vec![self.quoted(dialect).into()],
             ),
-            Dialect::MySql => dialect.statement(
+            Dialect::MySql => (
                 "SELECT CAST('has a trigger' AS CHAR) FROM information_schema.triggers
                  WHERE event_object_table = $1 AND event_object_schema = COALESCE($2, DATABASE())
                  UNION ALL SELECT CAST('is a view' AS CHAR) FROM information_schema.tables
                  WHERE table_name = $1 AND table_schema = COALESCE($2, DATABASE()) AND table_type = 'VIEW'",
-                [self.name.as_str().into(), self.schema.clone().into()],
+                vec![self.name.as_str().into(), self.schema.clone().into()],
             ),
             // A writable view has triggers.
-            Dialect::Sqlite => dialect.statement(
+            Dialect::Sqlite => (
                 "SELECT 'has a trigger' FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = $1 COLLATE NOCASE
                  UNION ALL SELECT 'has a deferrable constraint' FROM sqlite_schema t, pragma_foreign_key_list(t.name) k
                  WHERE t.type = 'table' AND t.sql LIKE '%INITIALLY%DEFERRED%'
                    AND (t.name = $1 COLLATE NOCASE OR k.\"table\" = $1 COLLATE NOCASE)",
-                [self.name.as_str().into()],
+                vec![self.name.as_str().into()],
             ),
-        };
-        let found = autocommit::fetch_all::<String>(db, &statement).await?;
-        Ok(found.into_iter().min().map(|property| format!("table `{self}` {property}")))
+        }
     }
 
     /// Returns whether a foreign key refers to this table.

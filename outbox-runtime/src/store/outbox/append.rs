@@ -163,7 +163,7 @@ pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_nam
 }
 
 /// Like [`Dialect::of`], for callers that return [`DbErr`].
-pub(super) fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
+pub(crate) fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
     Dialect::of(db).map_err(|_: StoreError| DbErr::BackendNotSupported {
         db: db.get_database_backend().as_str(),
         ctx: "this build of outbox-runtime; enable the database's Cargo feature",

@@ -11,7 +11,10 @@ use outbox_test_support::{
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 use super::{
-    fixtures::board::{Board, Noted, prepare},
+    fixtures::{
+        board::{Board, Noted, prepare},
+        trigger::create_trigger,
+    },
     in_tx,
 };
 
@@ -158,19 +161,6 @@ async fn save_of_another_root_can_change_the_column_through_a_trigger(db: TestDb
         Ok(tally.save(tx).await?)
     });
     assert_superseded(&work.await.unwrap_err(), "tallies.total");
-}
-
-/// Runs `statement` after each row of `event`, such as `INSERT ON boards`.
-async fn create_trigger(db: &TestDb, event: &str, statement: &str) {
-    let function = format!(
-        "CREATE FUNCTION effect() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN NULL; END $$"
-    );
-    if db.kind == Kind::Postgres {
-        db.run(&function).await;
-    }
-    let block = format!("BEGIN {statement}; END");
-    let body = db.by_kind(&block, "EXECUTE FUNCTION effect()", statement);
-    db.run(&format!("CREATE TRIGGER effect AFTER {event} FOR EACH ROW {body}")).await;
 }
 
 #[databases(sqlite, postgres, mariadb)]

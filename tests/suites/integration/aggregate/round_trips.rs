@@ -126,8 +126,9 @@ async fn save_all_appends_in_one_statement() {
     let saved = save_all(&mut orders, &pool).await.unwrap();
     let kinds = kinds(&tap.take());
     assert_eq!(kinds.iter().filter(|kind| *kind == "append").count(), 1);
-    assert_eq!(kinds.iter().filter(|kind| *kind == "insert orders").count(), 100);
-    assert_eq!(kinds.len(), 103);
+    assert_eq!(kinds.iter().filter(|kind| *kind == "insert orders").count(), 2);
+    // The others begin and commit, query the catalogue, and create and release a savepoint.
+    assert_eq!(kinds.len(), 8);
     // Results are in the same order as the roots, and each contains only that root's events.
     for ((nth, saved), placed) in (0..).zip(saved).zip(placed) {
         assert_eq!(saved.total_cents, nth + 3);

@@ -2,6 +2,7 @@
 
 mod active_models;
 mod audit_trail;
+mod batched;
 mod erasure;
 mod fixture;
 mod lock;

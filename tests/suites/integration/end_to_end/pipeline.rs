@@ -51,6 +51,7 @@ use uuid::Uuid;
 use super::{
     memory_broker::MemoryBroker,
     reference::{Key, ORDERS, REPLACED_CENTS, Reference, Repair, Role, Step, TimerChange, Transport, TxOutcome},
+    state_machine::groups::write_concurrently,
 };
 
 /// The message of a failure in which a read model lacks an event.
@@ -396,6 +397,10 @@ impl Pipeline {
         match step {
             Step::Change { order, events, outcome } => {
                 with_headers(PERSONAL, Box::pin(self.change(order_id(order), events, outcome))).await;
+            }
+            Step::Group { conflicts } => {
+                let ids: Vec<Uuid> = (0..ORDERS).map(order_id).collect();
+                with_headers(PERSONAL, Box::pin(write_concurrently(&self.db, &ids, conflicts))).await;
             }
             Step::Schedule { order } => with_headers(PERSONAL, Box::pin(self.schedule(order_id(order)))).await,
             Step::ChangeTimer { order, change } => self.change_timer(order_id(order), change).await,

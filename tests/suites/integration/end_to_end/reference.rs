@@ -105,6 +105,11 @@ pub enum Step {
         events: usize,
         outcome: TxOutcome,
     },
+    /// Changes every order concurrently on a pool that groups writes, and the first one twice if it exists. With
+    /// `conflicts`, a duplicate key rolls the group back.
+    Group {
+        conflicts: bool,
+    },
     /// Schedules the order's timer for next year, or postpones it until then.
     Schedule {
         order: usize,
@@ -444,6 +449,7 @@ impl Reference {
         let operations = [
             operation(12, &changes, |(order, events)| Step::Change { order, events, outcome: TxOutcome::Commit }),
             operation(2, &aborted, |((order, events), outcome)| Step::Change { order, events, outcome }),
+            operation(4, &flags, |conflicts| Step::Group { conflicts }),
             operation(3, &orders, |order| Step::Schedule { order }),
             operation(8, &pairs(&orders, &timer_changes), |(order, change)| Step::ChangeTimer { order, change }),
             operation(3, &pairs(&orders, &flags), |(order, rejects)| Step::SetRejecting { order, rejects }),
@@ -475,7 +481,7 @@ impl Reference {
         let is_log_complete = self.streams.values().all(|stream| stream.cleaned == 0);
         match step {
             Step::SetRejecting { .. } | Step::Outage if self.transport == Transport::Database => false,
-            Step::Change { .. } | Step::SetRejecting { .. } => true,
+            Step::Change { .. } | Step::Group { .. } | Step::SetRejecting { .. } => true,
             Step::ChangeTimer { order, .. } => self.order(order).timer.is_some(),
             Step::Relay { lost_for: None } => can_publish && self.needs_relay(),
             // A consumer that joins mid-stream cannot detect that an aggregate's first events were lost.
@@ -529,6 +535,14 @@ impl Reference {
                 let stream = self.order_mut(order);
                 stream.events.extend(vec![Payload::Cents(1); events]);
                 stream.total_cents += events;
+            }
+            Step::Group { .. } => {
+                for order in 0..ORDERS {
+                    let stream = self.order_mut(order);
+                    let events = if order == 0 && !stream.events.is_empty() { 2 } else { 1 };
+                    stream.events.extend(vec![Payload::Cents(1); events]);
+                    stream.total_cents += events;
+                }
             }
             Step::Change { .. } | Step::Outage => {}
             Step::Schedule { order } => self.order_mut(order).timer = Some(TimerState::Waiting),

@@ -233,11 +233,11 @@ async fn large_values_of_children_are_divided_among_statements(db: TestDb) {
     assert_eq!(db.count("SELECT count(*) FROM board_cards WHERE title_length = 60000").await, 300);
 }
 
-/// MySQL locks every row that it scans, and prefers to scan a small table.
+/// MySQL locks every row that it scans. The other rows make it use the foreign key's index to read the children.
 #[databases(postgres, mariadb)]
 async fn lock_on_the_child_of_another_root_delays_no_write(db: TestDb) {
     board::create_tables(&db).await;
-    let locked = store_lists(&db, 1, 0).await.lists[0].id;
+    let locked = store_lists(&db, 1_000, 0).await.lists[0].id;
     let other = db.begin().await;
     other.execute_unprepared(&format!("SELECT name FROM board_lists WHERE id = {locked} FOR UPDATE")).await.unwrap();
     for count in SIZES {

@@ -194,7 +194,9 @@ async fn hook_with_sql_sees_exactly_the_earlier_rows(db: TestDb) {
                 gauges[hooked.clone()].iter_mut().for_each(|gauge| gauge.directive = format!("{hook} {AUDIT}"));
                 save_all(&mut gauges, &db.conn).await.unwrap();
                 assert_eq!(audited(&db).await, expected.clone().collect::<Vec<_>>(), "{hook} {is_new}");
-                assert_eq!((checked_levels(&db).await, HOOK_CALLS.get()), (vec![1; count], count));
+                // The first hook of a page that sends SQL is cancelled at that statement, and starts again.
+                let calls = count + usize::from(count == SIZES[1] && hooked.start > 0);
+                assert_eq!((checked_levels(&db).await, HOOK_CALLS.get()), (vec![1; count], calls));
             }
         }
     }
@@ -209,15 +211,8 @@ async fn change_of_a_later_root_by_a_hook_is_never_lost(db: TestDb) {
             let mut gauges = raised(&db, count).await;
             gauges[index].directive = format!("{hook} {change}");
             let result = save_all(&mut gauges, &db.conn).await;
-            // The batch has already written the later root, so the hook has changed the new row.
-            if result.is_ok() && (hook, index) == ("after", SIZES[1] / 2) {
-                assert_eq!(gauges[count - 1].author.as_deref(), Some("hook"));
-                assert_eq!(gauge::rows(&db).await, models(&gauges));
-                assert_eq!(checked_levels(&db).await, vec![1; count]);
-            } else {
-                assert_error!(result, Err(SaveError::Refused), "gauges.author");
-                assert_eq!(checked_levels(&db).await, vec![0; count]);
-            }
+            assert_error!(result, Err(SaveError::Refused), "gauges.author");
+            assert_eq!(checked_levels(&db).await, vec![0; count]);
         }
     }
 }

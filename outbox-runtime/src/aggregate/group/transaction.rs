@@ -1,0 +1,272 @@
+//! Runs the transaction of a group, in its own task because any caller can be cancelled.
+//!
+//! The calls are served in *waves*, each with at most one call per row. A later call on a row therefore sees the
+//! complete save of the earlier one, and constraints see every state. The events of all waves are appended at the end.
+
+use std::{collections::HashSet, mem, sync::Arc, time::Duration};
+
+use sea_orm::{DbBackend, DbErr, sea_query::ValueTuple};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
+
+use super::{
+    member::{Member, Message, VerdictSender},
+    pool::{GroupedPool, OpenGroup, Route},
+};
+use crate::{
+    aggregate::{
+        bulk::{
+            connection::RowConnection,
+            executor::{Executor, Mode, properties},
+            request::Outcome,
+            seat::Posted,
+        },
+        children::relation::Table,
+        error::{SaveError, WriteError},
+        outgoing::{self, Outgoing, Receipt},
+        row::RowWriter,
+        save_transaction::SaveFailure,
+        untyped::UntypedRow,
+    },
+    db::{ConnectionRef, TxError, begin, default_options, logged_error, with_deadlines},
+    fault::{FaultPoint, reach},
+    notify::signal,
+    store::{inbox::tables::Properties, outbox::append::lock_shared_sequence},
+};
+
+const MAX_CALLS: usize = 64;
+/// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
+const PATIENCE: Duration = Duration::from_millis(50);
+/// How long a group on SQLite waits for the previous one, before it waits in the database like any other writer.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A failed group pauses grouping for this multiple of the time that it has lost, which bounds the cost of failures.
+const PAUSE_FACTOR: u32 = 20;
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// How long it takes to notice a change of the tables or the hooks.
+pub(super) const RECHECK_AFTER: Duration = Duration::from_mins(1);
+
+/// Adds `member` to an open group, or starts one.
+pub(super) fn join(pool: &Arc<GroupedPool>, table: &'static Table, mut member: Member, route: Route) {
+    let row = member.row.clone().filter(|_| route == Route::OneRow);
+    let started = pool.with_load(table, |load| {
+        let now = Instant::now();
+        // A group whose connection is dead must not keep collecting calls.
+        load.open.retain(|group| !group.members.is_closed() && now < group.closes_at);
+        for group in load.open.iter().filter(|group| group.row == row) {
+            match group.members.try_send(member) {
+                Ok(()) => return None,
+                Err(refused) => member = refused.into_inner(),
+            }
+        }
+        let (members, receiver) = mpsc::channel(MAX_CALLS);
+        let _ = members.try_send(member);
+        load.open.push(OpenGroup { row: row.clone(), closes_at: now + PATIENCE, members });
+        Some(receiver)
+    });
+    if let Some(arrivals) = started {
+        let group = Group { pool: Arc::clone(pool), table, row, arrivals, closed_at: None, ready: Vec::new() };
+        crate::task::spawn(with_deadlines(group.run()));
+    }
+}
+
+struct Group {
+    pool: Arc<GroupedPool>,
+    table: &'static Table,
+    /// The only row, if the group waits for its lock.
+    row: Option<ValueTuple>,
+    arrivals: mpsc::Receiver<Member>,
+    closed_at: Option<Instant>,
+    /// The calls that wait for the commit.
+    ready: Vec<VerdictSender>,
+}
+
+impl Group {
+    async fn run(mut self) {
+        let pool = Arc::clone(&self.pool);
+        let db = &pool.db;
+        let is_sqlite = db.get_database_backend() == DbBackend::Sqlite;
+        let _turn = if is_sqlite { timeout(TURN_TIMEOUT, pool.write_lock.lock()).await.ok() } else { None };
+        let tx = match begin(db, default_options(db)).await {
+            Ok(tx) => tx.in_session_schema(),
+            // A second attempt would double the pool's timeout.
+            Err(error @ TxError::Begin(DbErr::ConnectionAcquire(_))) => {
+                for sender in self.close().await.iter_mut().filter_map(|member| member.verdict.0.take()) {
+                    let _ = sender.send(Err(error.clone()));
+                }
+                return;
+            }
+            Err(_) => return,
+        };
+        let receipts = match self.write(ConnectionRef::transaction(&tx)).await {
+            Ok(receipts) => receipts,
+            Err(failure) => {
+                tx.abort().await;
+                return self.record_rollback(&failure.into_joined_error(self.table.aggregate));
+            }
+        };
+        // From here on, a call must not repeat unless the database has reported a rollback.
+        let senders: Vec<_> = self.ready.iter_mut().map(|verdict| verdict.0.take()).collect();
+        let result = match tx.commit().await {
+            Ok(()) => reach(FaultPoint::AfterCommit).await.map_err(TxError::Commit),
+            Err(error) => Err(TxError::from_commit(error)),
+        };
+        match &result {
+            Ok(()) if receipts.iter().all(|receipt| receipt.events.is_empty()) => {}
+            Ok(()) => signal::committed(),
+            Err(error) => self.record_rollback(error),
+        }
+        for (sender, receipt) in senders.into_iter().zip(receipts) {
+            let verdict = match &result {
+                Ok(()) => Ok(Some(receipt)),
+                Err(TxError::Rejected(_)) => Ok(None),
+                Err(error) => Err(error.clone()),
+            };
+            let _ = sender.map(|sender| sender.send(verdict));
+        }
+    }
+
+    fn record_rollback(&self, error: &(dyn std::error::Error + 'static)) {
+        tracing::debug!(aggregate = self.table.aggregate, error = logged_error(error), "shared transaction failed");
+        let lost = self.closed_at.map_or(PATIENCE, |closed_at| closed_at.elapsed());
+        self.pool.with_load(self.table, |load| load.pause((lost * PAUSE_FACTOR).min(MAX_PAUSE)));
+    }
+
+    /// Stops accepting calls, and returns those that have joined.
+    async fn close(&mut self) -> Vec<Member> {
+        self.arrivals.close();
+        self.closed_at = Some(Instant::now());
+        let mut members = Vec::new();
+        while self.arrivals.recv_many(&mut members, MAX_CALLS).await > 0 {}
+        members
+    }
+
+    /// Does everything but commit. Returns a receipt for each call that is ready.
+    async fn write(&mut self, tx: ConnectionRef<'_>) -> Result<Vec<Receipt>, SaveFailure> {
+        let aggregate = self.table.aggregate;
+        let outgoing = self.write_rows(tx).await.map_err(|error| SaveFailure::from_write(aggregate, error, true))?;
+        let receipts = outgoing::store(aggregate, tx, outgoing).await?;
+        reach(FaultPoint::BeforeCommit).await.map_err(|source| SaveError::Db { aggregate, source })?;
+        // A call that is cancelled before the commit starts must store nothing.
+        if self.ready.iter().any(VerdictSender::is_cancelled) {
+            return Err(SaveError::Db { aggregate, source: abandoned("a call was cancelled") }.into());
+        }
+        Ok(receipts)
+    }
+
+    async fn write_rows(&mut self, tx: ConnectionRef<'_>) -> Result<Vec<Outgoing>, WriteError> {
+        let root = self.table.writer()?;
+        let has_unique_index = self.check_tables(tx).await?;
+        lock_shared_sequence(&tx, self.table.sequence_name).await?;
+        let mut waves = Waves {
+            executor: Executor { tx, mode: Mode::Shared { has_unique_index } },
+            root,
+            latest: None,
+            outgoing: Vec::new(),
+        };
+        if self.row.is_some() {
+            // These calls would wait for each other's locks in any case.
+            waves.executor.mode = Mode::Own;
+            waves.latest = Some(RowConnection::new(tx, false).lock(root, self.row.clone(), Vec::new()).await?);
+        }
+        let mut waiting = self.close().await;
+        while !waiting.is_empty() {
+            let mut rows = HashSet::new();
+            let is_next = |member: &mut Member| member.row.clone().is_none_or(|row| rows.insert(row));
+            let wave = waiting.extract_if(.., is_next).filter(|member| !member.verdict.is_cancelled()).collect();
+            waves.serve(wave, &mut self.ready).await?;
+        }
+        Ok(waves.outgoing)
+    }
+
+    /// Fails if the end of the transaction could affect the rows. Returns whether a table has a unique index.
+    async fn check_tables(&mut self, tx: ConnectionRef<'_>) -> Result<bool, WriteError> {
+        let checked = self.pool.with_load(self.table, |load| load.checked);
+        if let Some((has_unique_index, _)) = checked.filter(|(_, until)| Instant::now() < *until) {
+            return Ok(has_unique_index);
+        }
+        let writers = self.table.writers()?;
+        let Properties { needs_single_rows, defers_checks, has_unique_index } = properties(&writers, tx).await?;
+        if needs_single_rows || defers_checks {
+            self.pool.with_load(self.table, |load| load.pause(RECHECK_AFTER));
+            return Err(abandoned("a table has a trigger, a policy or a deferrable constraint").into());
+        }
+        for writer in writers {
+            writer.check_defaults(tx).await?;
+        }
+        let until = Instant::now() + RECHECK_AFTER;
+        self.pool.with_load(self.table, |load| load.checked = Some((has_unique_index, until)));
+        Ok(has_unique_index)
+    }
+}
+
+struct Waves<'a> {
+    executor: Executor<'a>,
+    root: RowWriter<'static>,
+    /// A locked root row, as the last statement has returned it. The next call on that row need not read it.
+    latest: Option<UntypedRow>,
+    /// The events and timers of each call that is ready.
+    outgoing: Vec<Outgoing>,
+}
+
+impl Waves<'_> {
+    /// Answers the requests of calls on different rows, until each of them is `ready` or has left.
+    async fn serve(&mut self, mut members: Vec<Member>, ready: &mut Vec<VerdictSender>) -> Result<(), WriteError> {
+        while !members.is_empty() {
+            let mut requests = Vec::new();
+            for mut member in mem::take(&mut members) {
+                match next_message(&mut member).await? {
+                    Some(Message::Request(posted)) => {
+                        member.has_written |= posted.request.is_write();
+                        requests.push(posted);
+                        members.push(member);
+                    }
+                    Some(Message::Commit(outgoing)) => {
+                        self.outgoing.push(outgoing);
+                        ready.push(member.verdict);
+                    }
+                    None if !member.has_written => {}
+                    // A row must not commit without its events.
+                    None => return Err(abandoned("a call has failed after a write").into()),
+                }
+            }
+            if !requests.is_empty() {
+                self.answer(requests).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn answer(&mut self, posted: Vec<Posted>) -> Result<(), WriteError> {
+        let (requests, replies): (Vec<_>, Vec<_>) = posted.into_iter().map(|each| (each.request, each.reply)).unzip();
+        let only = requests.first().filter(|request| requests.len() == 1 && request.is_single_row_of(self.root));
+        let is_root_row = only.is_some();
+        let outcomes = match self.latest.take().filter(|row| only.is_some_and(|request| request.only_reads(row))) {
+            Some(row) => vec![vec![Outcome::Row { row, has_triggers: false }]],
+            None => self.executor.run_all(requests).await?,
+        };
+        if is_root_row && let Some(Outcome::Row { row, has_triggers: false }) = outcomes.iter().flatten().next() {
+            self.latest = Some(row.clone());
+        }
+        for (reply, outcomes) in replies.into_iter().zip(outcomes) {
+            let _ = reply.send(outcomes);
+        }
+        Ok(())
+    }
+}
+
+/// Returns `None` if the call has left. The wait has several steps, so that a stall of the whole process uses only one.
+async fn next_message(member: &mut Member) -> Result<Option<Message>, DbErr> {
+    const STEPS: u32 = 5;
+    for _ in 0..STEPS {
+        if let Ok(message) = timeout(PATIENCE / STEPS, member.messages.recv()).await {
+            return Ok(message);
+        }
+    }
+    Err(abandoned("a call is too slow"))
+}
+
+fn abandoned(reason: &str) -> DbErr {
+    DbErr::Custom(reason.to_owned())
+}
