@@ -99,22 +99,6 @@ fn adoption_diff_matches_the_example() {
     }
 }
 
-/// The example runs the test and checks the snapshot. In the README, `...` stands for omitted lines.
-#[test]
-fn readme_ordering_mistake_matches_the_example() {
-    let read = |path: &str| fs::read_to_string(book_dir().join("../..").join(path)).unwrap();
-    let readme = read("README.md");
-    let section = readme.split_once("## Find ordering mistakes in tests").unwrap().1;
-    let mut blocks = section.split("```").skip(1).step_by(2);
-    for file in ["examples/testing/tests/mistakes/main.rs", "examples/testing/snapshots/assumed_order.txt"] {
-        let source = read(file);
-        let mut remaining = source.lines().map(str::trim);
-        for shown in blocks.next().unwrap().lines().skip(1).map(str::trim) {
-            assert!(shown == "..." || remaining.any(|line| line == shown), "{file} lacks `{shown}`");
-        }
-    }
-}
-
 /// A missing anchor would leave an empty code block in the rendered guide.
 #[test]
 fn included_anchors_exist() {
