@@ -15,12 +15,6 @@ struct Guarantees;
 #[doc = include_str!("../../book/src/limits.md")]
 struct Limits;
 
-#[doc = include_str!("../../book/src/why-an-outbox.md")]
-struct WhyAnOutbox;
-
-#[doc = include_str!("../../book/src/coming-from-other-frameworks.md")]
-struct ComingFromOtherFrameworks;
-
 #[doc = include_str!("../../book/src/alternatives.md")]
 struct Alternatives;
 
@@ -114,12 +108,6 @@ struct RetriesAndDeadLetters;
 #[doc = include_str!("../../book/src/timers.md")]
 struct Timers;
 
-#[doc = include_str!("../../book/src/delayed-jobs.md")]
-struct DelayedJobs;
-
-#[doc = include_str!("../../book/src/recurring-events.md")]
-struct RecurringEvents;
-
 #[doc = include_str!("../../book/src/sagas.md")]
 struct Sagas;
 
@@ -128,6 +116,9 @@ struct DatabaseTransport;
 
 #[doc = include_str!("../../book/src/brokers.md")]
 struct Brokers;
+
+#[doc = include_str!("../../book/src/changing-brokers.md")]
+struct ChangingBrokers;
 
 #[doc = include_str!("../../book/src/kafka.md")]
 struct Kafka;
