@@ -114,6 +114,8 @@ impl HttpPublisher {
 
     /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
     /// That URL still identifies the receivers to a relay.
+    ///
+    /// All URLs share the relay's circuit breaker, so an unavailable receiver delays the others.
     pub fn url(mut self, url: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
         self.url = Address::per_key(url);
         self

@@ -41,6 +41,10 @@ impl TlsConfig {
 
     /// Returns Kafka settings with `security.protocol=ssl`. Change that to `sasl_ssl` to authenticate with SASL.
     ///
+    /// For Kerberos or a statically linked OpenSSL, depend on the same version of `rdkafka` with the feature `gssapi`
+    /// or `ssl-vendored`. `OAUTHBEARER` with Amazon MSK's IAM is not supported, because the adapter has no callback
+    /// that creates tokens.
+    ///
     /// # Errors
     /// Returns [`BrokerError::TlsFile`] if a file is unreadable or not in PEM format.
     #[cfg(feature = "kafka-tls")]
@@ -77,6 +81,9 @@ impl TlsConfig {
     }
 
     /// Returns a Redis client for a URL of the form `rediss://user:password@host:port`.
+    ///
+    /// With `requirepass`, omit the user name. Redis requires a client certificate unless `tls-auth-clients` is `no` or
+    /// `optional`.
     ///
     /// # Errors
     /// Returns [`BrokerError::TlsFile`] if a file is unreadable or not in PEM format, and [`BrokerError::Client`] if a

@@ -131,7 +131,8 @@ impl<'a> MigrateOptions<'a> {
 
     /// Sets the number of lanes of a new outbox, from 1 to 1,024. Defaults to 64. An existing outbox keeps its number.
     ///
-    /// Relays divide the lanes among themselves, so choose more lanes than you will ever run relays.
+    /// Relays divide the lanes among themselves, so choose more lanes than you will ever run relays. Do not choose far
+    /// more, because additional lanes make reads slower.
     pub fn lanes(mut self, lanes: u16) -> Self {
         self.lanes = lanes;
         self

@@ -57,6 +57,11 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Ad
 /// privileges of `outbox_writer`.
 ///
 /// Stored events stay in the first outbox, whose relay publishes them. Consumers park the events that overtake them.
+/// Receivers that do not park, such as webhooks, keep the order only if those events are published before the first
+/// save in the new outbox. To a replay of one outbox, the events in the other look like deleted history.
+///
+/// Cancel the aggregate's timers first, and schedule them again in the new outbox. Idempotency keys do not move either,
+/// so copy the rows of requests that may still be retried.
 ///
 /// # Errors
 /// Returns [`AdminError::Refused`] if the aggregate belongs to a shared sequence, has a timer or

@@ -82,6 +82,9 @@ impl DatabaseTransport {
     ///
     /// If `db` allows more than three connections to PostgreSQL or MySQL, the transport and the consumers on that pool
     /// share dedicated connections with the same options: one while they are idle, and up to four under load.
+    ///
+    /// A consumer's only instance becomes quiet while it is idle, provided that it uses the same pool as the transport.
+    /// Replicas, relays and consumers of a broker keep their regular heartbeats.
     pub fn new(db: DatabaseConnection) -> Self {
         Self { db, options: Options::default(), reader: Arc::default() }
     }

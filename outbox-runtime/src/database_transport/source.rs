@@ -24,12 +24,15 @@ use crate::{
 /// Reads a consumer's subscription. Created by
 /// [`DatabaseTransport::source`](crate::transport::DatabaseTransport::source).
 ///
-/// It buffers a few thousand events or about 8 MiB at most. Acknowledgements are stored in the background, so a crash
+/// It buffers 768 events or about 8 MiB at most. Acknowledgements are stored in the background, so a crash
 /// repeats the latest deliveries, which the inbox discards. During an outage, `next` fails immediately once the buffer
 /// is empty, so wait between calls.
 ///
 /// A consumer reads the payload and stored headers of an event above 1 MiB only when it needs them. A source that wraps
 /// this one sees such an event with a null payload, and must pass it on unchanged.
+///
+/// If reading such a payload keeps crashing the process, the event is quarantined without it, as `outbox.unreadable`,
+/// and can only be skipped. A catch-up reads every payload of its aggregates.
 #[derive(derive_more::Debug)]
 pub struct DatabaseSource {
     db: DatabaseConnection,

@@ -54,6 +54,9 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `traceparent` etc. | Event headers with unreserved names that consist of lowercase ASCII letters and digits |
 /// | `headers` | All other event headers, as a JSON object |
 ///
+/// `sequence` has 19 digits. In both modes, the adapters of `outbox-brokers` also send `traceparent` and `tracestate`
+/// as headers without a prefix. A consumer reads those if the event has no trace context of its own.
+///
 /// ```
 /// use outbox_runtime::{Envelope, event::CloudEvents};
 ///

@@ -16,6 +16,9 @@ pub const SKIPPED_EVENT: &str = "outbox.skipped";
 ///
 /// The marker has the event's ID, time, aggregate, sequence number and tenant. Its payload is an empty object, and it
 /// has no other header of the event. Consumers advance their position without calling a handler.
+///
+/// A consumer of a broker also gets markers when it catches up from the log. If the broker rejects a marker, fix the
+/// cause and retry it, because a skip or a replacement publishes the same marker.
 pub const LOCAL_EVENT: &str = "outbox.local";
 
 /// The event type that a source assigns to a message it cannot decode.
@@ -121,8 +124,29 @@ pub struct EventContext {
 impl EventContext {
     /// Returns whether this is a CloudEvents message that no outbox produced.
     ///
-    /// Its `event_id` is derived from the attributes `source` and `id`, and its `headers` contain all attributes. Its
-    /// `aggregate_id` is the `subject`, if any. It has no sequence, so `aggregate_sequence` is always 1.
+    /// A message counts as an outbox's if its `source` starts with `urn:outbox:`, its `type` starts with `outbox.`, or
+    /// it has both `sequencename` and `sequenceid`. With a UUID as its `id`, one of those two is enough, and so are
+    /// `aggregatetype`, `sequence` and `schemaversion` together.
+    ///
+    /// A foreign event is decoded as follows:
+    ///
+    /// | Field | Value |
+    /// | --- | --- |
+    /// | `event_id` | A UUID derived from `source` and `id` |
+    /// | `aggregate_type`, `aggregate_sequence` | `outbox.foreign` and 1 |
+    /// | `aggregate_id` | The first 255 characters of `subject`, or empty |
+    /// | `occurred_at` | `time`, or the time of receipt |
+    /// | `schema_version` | `schemaversion` if it is a version number, or 1 |
+    /// | `headers` | All attributes, except those that start with `outbox-` |
+    ///
+    /// Its payload is always an object, so that a struct can describe it:
+    ///
+    /// | Data | Payload |
+    /// | --- | --- |
+    /// | A JSON object | The object |
+    /// | None, or `null` | `{}` |
+    /// | Other JSON, or UTF-8 text (`text/*` or XML) | `{"data": …}` |
+    /// | Other bytes | `{"data_base64": "…"}` |
     pub fn is_foreign(&self) -> bool {
         self.producer_id == FOREIGN_PRODUCER
     }

@@ -81,6 +81,8 @@ impl Relay {
     /// On PostgreSQL and MySQL, the relay uses at most three connections. If `db` allows more than three, the relay
     /// opens its own with the same options, so that application load cannot delay its lease renewals. SeaORM's metric
     /// callback does not see statements on those connections. While it cannot open one, it uses `db`.
+    ///
+    /// If you rotate credentials with `set_connect_options`, the relay copies the new options.
     pub fn builder(db: DatabaseConnection, publisher: impl Publisher) -> RelayBuilder {
         RelayBuilder {
             db,
@@ -269,6 +271,9 @@ impl RelayBuilder {
     ///
     /// Leases are renewed three times per duration. After a crash, other relays take over within about one duration.
     /// This is also the timeout of the relay's database operations.
+    ///
+    /// With 12.5 seconds or less, also reduce the [`publish_timeout`](Self::publish_timeout), for example to 7 seconds
+    /// for a lease of 9.
     pub fn lease(mut self, ttl: Duration) -> Self {
         self.config.lease = ttl;
         self
@@ -279,6 +284,9 @@ impl RelayBuilder {
     ///
     /// It must be longer than the [client's timeout](crate::transport::Destination::client_timeout) and
     /// shorter than four fifths of the [lease](Self::lease).
+    ///
+    /// The client's timeout is 6 seconds for Redis and NATS, or 9 with `NatsTransport::create_stream`. It is 8 seconds
+    /// for SNS, SQS and webhooks, and `message.timeout.ms` for Kafka.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.config.publish_timeout = timeout;
         self
@@ -309,6 +317,9 @@ impl RelayBuilder {
     /// Sets the approximate memory limit for events that are being read, queued or published. Defaults to 64 MiB.
     ///
     /// An event that exceeds the limit is still published. Copies made for or by the publisher are not counted.
+    ///
+    /// Allow as much again for those copies. The limit applies to decoded events, which can be much larger than their
+    /// JSON.
     pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
         self.config.max_buffer_bytes = bytes;
         self
@@ -398,6 +409,8 @@ impl RelayBuilder {
     ///
     /// Listening uses one additional connection with the pool's options, and reconnects automatically. Polling
     /// continues as a fallback. [`RelayStatus::notifications`] reports whether notifications arrive.
+    ///
+    /// In `pg_stat_activity`, this connection is named `outbox listener`, and that of a notifier `outbox notifier`.
     #[cfg(feature = "postgres")]
     pub fn listen(mut self, listen: bool) -> Self {
         self.listen = listen.then(|| self.listen.take().unwrap_or_else(|| self.db.clone()));

@@ -39,7 +39,8 @@ pub struct RelayStatus {
     pub lost_lanes: u64,
     /// The progress of deleting expired events.
     pub cleanup: CleanupStatus,
-    /// Whether the buffer is empty and the last scan left no events to publish. Held events do not count.
+    /// Whether the buffer is empty and the last scan left no events to publish. Held events do not count. Just after a
+    /// save, this can still describe the scan before it.
     pub caught_up: bool,
     /// Whether a graceful shutdown has started.
     pub stopping: bool,

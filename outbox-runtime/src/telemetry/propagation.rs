@@ -94,6 +94,9 @@ pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
 /// This applies to aggregates that are declared with `#[aggregate(tenant)]`, which cannot be used outside the scope.
 /// One with `tenant = false` ignores the scope, and any other is refused inside it. The tenant is scoped like
 /// [`with_headers`], so handlers and spawned tasks do not inherit it.
+///
+/// An event gets the tenant that is current when it is emitted. Inside the scope, `history` omits the events from
+/// before the aggregate had `tenant`. A saga's start event is quarantined if another tenant has used its key.
 pub async fn with_tenant<F: Future>(tenant: impl Into<String>, future: F) -> F::Output {
     let mut scope = read_scope(HeaderBuilder::clone);
     let tenant: String = tenant.into();

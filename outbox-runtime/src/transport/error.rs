@@ -10,6 +10,8 @@ use crate::event::BoxError;
 pub enum PublishError {
     /// The failure is not specific to the event: for example a lost connection, a denied permission or a missing
     /// destination. The relay retries indefinitely and does not count the attempt.
+    ///
+    /// The cause is never redacted, so it must not quote the payload.
     #[error("the broker is unavailable")]
     #[non_exhaustive]
     Unavailable {

@@ -41,6 +41,10 @@ type EntryResults = HashMap<String, Result<(), PublishError>>;
 /// | The topic has no subscription, which is checked every 10 seconds | `Unavailable` |
 /// | Any other, such as throttling, expired credentials, a missing topic or an 8-second timeout | `Unavailable` |
 ///
+/// A message's size includes the event's headers and about 500 bytes of attributes. Do not set `MaximumMessageSize`
+/// below 256 KiB, which is the size of a full batch. A queue must allow messages as large as its topic does. A replay
+/// publishes one event per request.
+///
 /// ```
 /// use outbox_brokers::{AwsPublisher, BrokerError, aws_config_loader};
 ///

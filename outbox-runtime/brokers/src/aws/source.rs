@@ -33,6 +33,10 @@ const MAX_TAG_CHARS: usize = 256;
 /// Acknowledged messages are deleted in the background, within about a second. If that fails, the source logs a warning
 /// and SQS delivers them again.
 ///
+/// The subscription is checked only when the source connects. An instance receives 10 events at a time, whatever its
+/// consumer's `batch_size`, so add instances if the round trip to SQS limits a consumer. That does not help a single
+/// aggregate or shared sequence, whose next events wait for the previous delete.
+///
 /// ```
 /// use outbox_brokers::{BrokerError, SqsSource, aws_config::SdkConfig};
 ///
@@ -97,6 +101,9 @@ impl SqsSource {
     ///
     /// This does not limit a handler. The timeout is extended after each third of it, which costs a request, until the
     /// delivery is acknowledged or dropped. After 12 hours, SQS delivers the message again regardless.
+    ///
+    /// Messages that a stopped instance had requested can also stay invisible for this long, which delays their
+    /// aggregates.
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
         self.visibility_seconds = u16::try_from(timeout.as_secs()).unwrap_or(u16::MAX).clamp(1, 3_600);
         self
@@ -107,6 +114,8 @@ impl SqsSource {
     /// SNS cannot use that key, and discards the queue's events. By default, connecting therefore fails with a fatal
     /// error if the source reads a topic, or a queue whose access policy names SNS. Call this to drain such a queue, or
     /// if its events have another sender.
+    ///
+    /// The source cannot recognize the managed key if the queue names it by its ID.
     pub fn allow_aws_managed_key(mut self) -> Self {
         self.allows_aws_managed_key = true;
         self

@@ -72,6 +72,10 @@ impl KafkaPublisher {
     /// `linger.ms` defaults to 0. `message.timeout.ms` defaults to 8 seconds and must be shorter than the relay's
     /// publish timeout.
     ///
+    /// `partitioner` defaults to `murmur2`, which matches the Java client and Debezium. Lower `batch.size` to the
+    /// topic's `max.message.bytes`, because sending the events of a rejected batch separately is slow. To allow a
+    /// larger event, raise both that limit and the client's `message.max.bytes`.
+    ///
     /// # Errors
     /// Returns [`BrokerError::InvalidConfig`] if `acks` is not `all`, idempotence is disabled, `message.timeout.ms` is
     /// 0 or `partitioner` is `random`. Returns [`BrokerError::Client`] if librdkafka rejects the configuration.

@@ -53,6 +53,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// restores the order. For any other reader, including a consumer that joins mid-stream, stop the relays and let it
 /// catch up first.
 ///
+/// After an instance crashes, its group can wait for `session.timeout.ms` (default: 45 seconds). Prefetched messages
+/// are limited by `queued.max.messages.kbytes` (default: 16 MiB). The source supports both values of `group.protocol`,
+/// and reads messages that are compressed with `gzip`, `snappy`, `lz4` or `zstd`.
+///
 /// ```
 /// use outbox_brokers::{BrokerError, KafkaSource, rdkafka::ClientConfig};
 ///

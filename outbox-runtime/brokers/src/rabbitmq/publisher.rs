@@ -44,6 +44,9 @@ const MAX_CHANNELS: usize = 256;
 /// | Body exceeds [`max_message_size`](Self::max_message_size), or headers exceed a frame | `Rejected`, permanent |
 /// | Any other, such as missing or full queue, not authorized, wrong exchange type or disconnected | `Unavailable` |
 ///
+/// The publisher uses one channel per event in flight, up to 256, so the server's `channel_max` must allow that many. A
+/// memory or disk alarm on the server blocks publishing.
+///
 /// ```
 /// use outbox_brokers::{RabbitConnector, RabbitPublisher};
 ///

@@ -48,6 +48,10 @@ use crate::{
 /// [`ConsumerInfo::start_from`]. Delete the queues of a group that is no longer used, or they grow without limit. The
 /// exchange `GROUP.consumer` routes nothing; its argument names the group's consumer.
 ///
+/// Quorum queues are declared with the highest possible delivery limit, also if they result from the server's
+/// `default_queue_type`. A policy can lower that limit, so connecting tests it by redelivering a message 50 times on a
+/// temporary queue and exchange, such as `GROUP.52817`. The source is unavailable while that queue drops its message.
+///
 /// ```
 /// use outbox_brokers::{RabbitConnector, RabbitSource};
 ///
@@ -188,6 +192,9 @@ impl RabbitSource {
     /// **Each consumer needs its own queue**, because the readers of a queue divide its messages. The source records
     /// its consumer by declaring the exchange `<name>.reader`, and fails if another consumer has done so. Without the
     /// `configure` permission for that exchange, it logs a warning and cannot detect another consumer.
+    ///
+    /// If it is a quorum queue, raise its `delivery-limit` yourself. By default, RabbitMQ 4 drops a message after 20
+    /// redeliveries.
     pub fn plain_queue(mut self, name: impl Into<String>) -> Self {
         self.config.plain_queue = Some(name.into());
         self

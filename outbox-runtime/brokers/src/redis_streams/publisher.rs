@@ -124,6 +124,8 @@ impl RedisPublisher {
     }
 
     /// Sets how many replicas must confirm an event before it is acknowledged (`WAIT`). Defaults to 0.
+    ///
+    /// With more than 0, at most 16 events or batches are in flight.
     pub fn min_replicas(mut self, count: usize) -> Self {
         self.min_replicas = count;
         self
