@@ -241,6 +241,7 @@ fn commands_in_the_guide_parse() {
         ("command-line.md", 10),
         ("retention.md", 1),
         ("database-transport.md", 2),
+        ("changing-brokers.md", 3),
         ("recovering.md", 5),
         ("changing-consumers.md", 2),
         ("fixing-a-read-model.md", 1),
