@@ -11,6 +11,10 @@ use crate::{db::StoreError, store::copy};
 /// then run no effects. The value `offline` allows only the database transport, and `own-broker` also allows brokers.
 /// A process with this variable does not start on an unmarked database. Call this as the owner of the tables.
 ///
+/// With `offline`, the transport's source must not be wrapped. A copy never publishes to webhooks, or through a custom
+/// publisher that does not describe its destination with `Destination::broker`. A handler of `on_with_effects` receives
+/// `EffectOutcome::DatabaseCopy`, even if the original had completed the calls.
+///
 /// A fresh copy has the heartbeats of the original's instances, which last for minutes if they were idle. This call then
 /// shortens them and fails, and succeeds when it is repeated 30 seconds later.
 ///

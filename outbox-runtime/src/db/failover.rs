@@ -2,6 +2,9 @@
 //!
 //! After a failover, the old primary may stay up. Its connections still answer pings, so a pool would keep them until
 //! their maximum lifetime, although new connections reach the new primary.
+//!
+//! A rejected write of a relay, a consumer, `save` on a pool or `transact` triggers the replacement, but one in a plain
+//! `DatabaseTransaction` does not. An idle service checks the server's setting whenever it checks for work.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite has no failover"))]
 
 use std::time::Duration;

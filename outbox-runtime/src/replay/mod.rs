@@ -24,6 +24,10 @@
 //! If an event is quarantined or has been failing for five minutes while others succeed, the replay excludes the rest
 //! of its aggregate and lists it in [`ReplayReport::held`].
 //!
+//! A broker receives the replacement of a repaired event. A replay to the feed sends the original, and needs a running
+//! consumer of the feed instead of a relay. Payloads are not decoded. A replay can fill another broker, so it does not
+//! check the broker's identity.
+//!
 //! A replay only reads the database, so it does not delay cleanup. If cleanup deletes selected events before they are
 //! sent, the replay fails with [`ReplayError::HistoryGap`].
 //!

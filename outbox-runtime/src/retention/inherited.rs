@@ -6,6 +6,9 @@
 //! inbox rows.
 //!
 //! An index is exempt from these conditions, because a duplicate only makes it send a document again.
+//!
+//! A restored producer can reuse the number of an event whose inbox row has expired. The new event occurred after those
+//! that were applied, so it is still a sequence conflict instead of a duplicate.
 
 use std::time::Duration;
 

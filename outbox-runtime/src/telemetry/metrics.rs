@@ -149,7 +149,7 @@ define_metrics! {
         "Time from emitting an event to committing its handler's transaction.";
 
     /// `event_type` is `(other)` for a type that the consumer does not declare, and `(batch)` for a call of a batch
-    /// handler. Unhandled and undecodable events are excluded.
+    /// handler. It covers middleware and sagas, but not the commit. Unhandled and undecodable events are excluded.
     HANDLER_DURATION_SECONDS: Histogram("outbox_handler_duration_seconds", ["database", "consumer", "event_type"]),
         "Duration of handler calls, including failed ones and excluding external effects.";
 

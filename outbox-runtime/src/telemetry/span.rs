@@ -4,6 +4,15 @@
 //!
 //! Spans have an error type but no error text. An erasure cannot reach exported traces. Messaging names and attributes
 //! are set only on sampled spans, because `tracing` fields would lengthen every log line.
+//!
+//! With every transport, `messaging.system` is `outbox`, the destination is the aggregate type, and the consumer group
+//! is the consumer's name. A `process` span ends before its transaction commits, so it does not show a failed commit.
+//!
+//! | Span | `error.type` |
+//! | --- | --- |
+//! | `send` | `rejected` or `unavailable` |
+//! | `process`, `outbox.effects` | `handler` (an error or panic), `timeout`, `decode`, `unreadable`, `needs_upgrade` |
+//! | `outbox.effect` | `rejected` or `unknown` |
 
 use tracing::Span;
 

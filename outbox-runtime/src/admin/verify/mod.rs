@@ -14,6 +14,20 @@
 //!     Ok(())
 //! }
 //! ```
+//!
+//! # Limits
+//!
+//! These events are never reported:
+//!
+//! - Events before the consumer's start, and gaps that were accepted for an ordered consumer.
+//! - Events that were skipped in the outbox, for which the relay has published a marker.
+//! - With partial history, an aggregate's first events, if they were published within a minute of the consumer's
+//!   creation. Its subscription may not have existed yet.
+//!
+//! If an ordered consumer has joined mid-stream, an expired first event only counts in [`Report::unchecked`], unless an
+//! earlier verification has found its loss.
+//!
+//! A rebuild clears the stored result. It keeps dismissals, unless it forgets the projection's repairs.
 
 mod barrier;
 mod builder;

@@ -178,7 +178,7 @@ impl ConsumerStatus {
     /// Returns the result for liveness and readiness probes.
     ///
     /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
-    /// handler blocks it.
+    /// handler blocks it. It remains ready while it needs a start, catches up, is paused or rebuilt, or has halted.
     pub fn health(&self) -> Health {
         match self.obstacle() {
             Some(obstacle) => Health::not_ready(obstacle.reason(), None),
