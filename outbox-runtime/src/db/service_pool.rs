@@ -6,7 +6,7 @@
 //!
 //! A heartbeat on its own connection does not prove that the instance can work. While an instance has work, a task
 //! therefore checks that the application's pool still provides connections. If it does not, the instance withdraws from
-//! its lease after about ten seconds, and ends its heartbeats after 30, until the pool recovers.
+//! its lease, and later ends its heartbeats. By default, these steps follow after 8 and 30 seconds.
 
 use std::{
     convert::identity,
