@@ -80,8 +80,7 @@ async fn script_in_the_guide_starts_the_counter_above_deleted_keys() {
     drop(arrive(&db).await);
     db.run("DELETE FROM campers WHERE id = 2").await;
 
-    let (_, section) = include_str!("../../../../book/src/aggregates.md").split_once("## Deleting").unwrap();
-    let (script, _) = section.split_once("```sql").unwrap().1.split_once("```").unwrap();
+    let script = include_str!("../../../../examples/operations/add-autoincrement.sql");
     db.run(script.replace("order", "camper").trim()).await;
     first.delete(&db.conn).await.unwrap();
     assert_eq!(arrive(&db).await.id, 3);
