@@ -20,7 +20,7 @@ struct Order {
 
 async fn post_order(State(db): State<DatabaseConnection>, dish: String) -> Result<Json<i64>, StatusCode> {
     let row = orders::ActiveModel { dish: Set(dish), ..Default::default() };
-    let order = Order::insert(&db, row).await.map_err(|error| status(&error))?; // Previously `row.insert(&db)`.
+    let order = Order::insert(&db, row).await.map_err(|error| status(&error))?; // Replaces `row.insert(&db)`.
     Ok(Json(order.id))
 }
 

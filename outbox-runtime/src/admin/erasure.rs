@@ -1,6 +1,18 @@
 //! Reports on the progress of erasures of personal data.
 //!
 //! [`Append::erase`](crate::aggregate::Append::erase) describes what an erasure does.
+//!
+//! # Late copies
+//!
+//! Relays, catch-ups and consumers of the database transport read an event again once it has been in memory for five
+//! minutes. An original can therefore be delivered for that long after its erasure, plus the duration of any running
+//! attempt. An original that was already in a broker arrives unchanged, and runs its effects.
+//!
+//! An attempt can also store a response or an error after `outbox.erased` has arrived. The consumer clears these within
+//! six minutes, provided that an instance is running, even a paused one. There are two exceptions:
+//!
+//! - A parked event whose effects will still run keeps the responses of its steps. The erasure is unfinished meanwhile.
+//! - An instance can freeze for over five minutes, store a response and then crash. Erase the aggregate again.
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
@@ -52,7 +64,7 @@ pub struct EraseOptions {
 pub struct ErasureReport {
     /// The entry in the audit log.
     pub entry: ErasedAggregate,
-    /// The [markers](Erasure::markers) that are waiting for a relay, even if consumers of the feed beside it have
+    /// The [markers](Erasure::markers) that are waiting for a relay, even if consumers of the feed have already
     /// applied them. Debezium's progress is not examined.
     pub unpublished: Vec<Uuid>,
     /// The consumers of the examined inboxes. Empty if the erasure has no marker.
@@ -121,6 +133,11 @@ pub struct ConsumerErasure {
 /// With a saga's name and key, this erases the saga instance's commands, and the reasons in its history. A
 /// finished one remains, so that a duplicate cannot start it again.
 ///
+/// The erasure includes the events of `on_unused`, even if the key has no instance. It refuses a running instance, and
+/// a key that has buffered outside events. To clear a buffered event, erase the aggregate that emitted it; the saga
+/// then uses or reports it with the erased values. If you remove the saga's consumer while events are buffered, they
+/// keep their data, and every report shows that consumer as `not received` until another one runs the saga.
+///
 /// # Errors
 /// Returns [`AdminError::Invalid`], [`AdminError::NotFound`], [`AdminError::InUse`],
 /// [`AdminError::Refused`], [`AdminError::Erase`] or [`AdminError::Store`].
@@ -173,6 +190,9 @@ pub async fn list(db: &DatabaseConnection) -> Result<Vec<ErasedAggregate>, Store
 ///
 /// `id` is the ID as stored in the log. `inboxes` are the databases of the consumers, including `db` if it has any.
 /// Changes no data, and needs the privileges of `outbox_operator`.
+///
+/// The report remains available after the events have expired. Among its cleared fields, `*` stands for keys that no
+/// `redact` list names. An index counts as erasing while its engine is down.
 ///
 /// # Errors
 /// Returns [`StoreError`] if `db` lacks the outbox tables, one of `inboxes` lacks the inbox tables, or a query fails.

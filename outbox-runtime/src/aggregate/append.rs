@@ -105,6 +105,9 @@ pub trait Append: Sized {
     ///
     /// Like [`append`](Self::append), this locks the sequence and does not touch the aggregate's row.
     ///
+    /// A time in the past fires at once. The event gets its ID, time and sequence number when it fires. It keeps the
+    /// version with which it was scheduled, and consumers upcast it as usual.
+    ///
     /// # Errors
     ///
     /// Fails like [`append`](Self::append), with the same effect on the transaction. So does dropping the future.

@@ -91,6 +91,10 @@ impl IdempotencyKey {
 /// [`MAX_STORED_RESPONSE`] bytes. [`migrate`](crate::migrate) creates the table. Keys are kept
 /// until you call [`admin::delete_expired_idempotency_keys`](crate::admin::delete_expired_idempotency_keys).
 ///
+/// An erasure concerns the responses of every tenant, including those of the next five minutes, which may have read the
+/// data before it committed. Empty responses are kept: `()`, `Ok(())`, `None`, a `bool`, and an empty string or
+/// collection. `outbox timers run` always clears responses after 24 hours.
+///
 /// # Cancel safety
 ///
 /// Dropping this future rolls the transaction back, unless the commit has started. In both cases it is safe to retry

@@ -25,6 +25,10 @@ use super::{decode::parse, envelope::Envelope, error::DecodeError, payload::Payl
 /// handlers see the erased values, and the consumer chooses whether it runs effects or starts a saga. If a handler
 /// rejects it, the consumer omits it and records that, so that it cannot block this event.
 ///
+/// The stored copies are cleared even if this event is itself parked. A halted projection finds the erasure of its
+/// parked event in the log, and clears that copy too. An effects closure that needs an erased response ends at that
+/// step, and its handler receives `EffectOutcome::Erased`.
+///
 /// The payload tells a consumer which fields to clear, for each type that the aggregate emits, that is retired or that
 /// was in the log. The consumer also applies its own `redact` lists. If neither side declares the type and version of a
 /// stored event, the consumer replaces the whole payload with an empty object. Undeclared keys and payloads that do not

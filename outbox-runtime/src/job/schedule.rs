@@ -13,6 +13,24 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_mins(5);
 const MAX_TIMEOUT: Duration = Duration::from_hours(23);
 
 /// The times and options of a [job](crate::ServiceBuilder::job). Created by [`every`] or `cron`.
+///
+/// # Changing a schedule
+///
+/// A new schedule counts from the start of the process that declares it. If its next time is earlier than the stored
+/// occurrence, it replaces that at once. Otherwise it postpones the stored occurrence when that becomes due, at most
+/// once, so `outbox jobs list` shows the old time until then. A rollback is a change like any other.
+///
+/// | Change | Result |
+/// | --- | --- |
+/// | From the 10th to the 11th, or back, before the 10th | The job runs once that month, on the new day |
+/// | From the 11th to the 10th, between those times | The job runs on the 11th, or the month would have no run |
+/// | From the 10th to the 11th, between those times | The job has run on the 10th, and runs again on the 11th |
+/// | From yearly to hourly | The next hour is due. Earlier hours do not run |
+/// | From an interval of one hour to one day | The next occurrence is due a day after the previous one |
+///
+/// A schedule does not tell where its periods begin, so the new schedule's nearest time decides. If that is before the
+/// stored occurrence and has passed, the occurrence is kept. A move from the 25th to the 1st, deployed on 5 January,
+/// therefore counts as a delay: the next run is on 1 February.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Schedule {
@@ -41,6 +59,7 @@ pub fn every(interval: Duration) -> Schedule {
 ///
 /// The expression has the syntax of [croner](https://docs.rs/croner): minute, hour, day, month and weekday, optionally
 /// preceded by the second. When the clocks change, a fixed time is due once, and a wildcard or step follows the clock.
+/// `30 2 * * *` is due at 03:00 if 02:30 is skipped, and at the first 02:30 if that hour is repeated.
 ///
 /// # Errors
 ///

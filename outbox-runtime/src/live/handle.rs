@@ -92,6 +92,7 @@ impl Live {
     }
 
     /// Returns a stream of the events in `E`, with any tenant or none. Use it for a cache that all tenants share.
+    /// Include the event's `TENANT_HEADER` in the keys of that cache.
     pub fn watch_all_tenants<E: EventSet + 'static>(&self) -> LiveStream<E> {
         LiveStream::new(Watcher::new(self.hub(), Ok(Topic::All)), decode)
     }

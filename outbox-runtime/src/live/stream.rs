@@ -25,7 +25,7 @@ const MAX_STEPS: usize = 128;
 pub enum Watched<E> {
     /// The next committed event. Its redacted fields are not masked. The delivery's consumer is `live`.
     Event(E, Delivery),
-    /// The stream may have missed events, and yields all that commit from now on. Reload or discard any derived state.
+    /// The stream may have missed events, and yields all that commit later. Reload or discard any derived state.
     Resync,
     /// The stream receives no events until its next `Resync`. The log has the cause.
     Interrupted,

@@ -203,6 +203,12 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// After this method, [`done_on`](Self::done_on), [`done_with`](Self::done_with) and
     /// [`failed_on`](Self::failed_on) declare further outside events. The first one to arrive decides the step. To send
     /// a command first, put a [`step`](Self::step) before this one.
+    ///
+    /// Such a step, for example one that sends an invoice, needs its own reply, and its compensation must not refund
+    /// the payment. It must not be [`irreversible`](Self::irreversible), or every unpaid order becomes stuck.
+    ///
+    /// Events that precede the consumer's start, or that an operator skips, never reach the saga. To complete a stuck
+    /// wait, repair its parked event, or emit the event with the webhook's code and idempotency key.
     #[doc(alias("webhook", "signal"))]
     pub fn wait_for<E: Payload>(
         mut self,
@@ -230,6 +236,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// type of outside event needs this or [`ignore_unused`](Self::ignore_unused).
     ///
     /// Include the [`UnusedReason`] in the event. With any reason but `NotNeeded`, a payment may still be valid.
+    /// Refund by an ID that is not listed in `redact`, so that it survives an erasure.
     ///
     /// The new event has the tenant and correlation ID of the unused one. Its aggregate type is the saga's name, and
     /// its aggregate ID is the key, or the ID of the unused event if the key is invalid. The saga expects no reply.
@@ -372,6 +379,8 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     /// A key can be used again after its saga instance is deleted. If the key has been used, a start event that is
     /// older than `retention` may belong to the deleted saga instance, so the consumer quarantines it until an operator
     /// retries it by its ID or skips it.
+    ///
+    /// A saga that waits also keeps one row per key in `outbox_consumer_saga_keys`, which is never deleted.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.definition.retention = Some(retention);
         self

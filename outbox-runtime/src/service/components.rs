@@ -288,7 +288,7 @@ impl Components {
                     }
                 }
             }
-            // A relay beside the feed has now stored its setting.
+            // A relay with `beside_feed` has stored its setting by this point.
             for live in self.added_live {
                 match Box::pin(live.start(&feeds, self.feed_connected.clone())).await {
                     Ok(stop) => supervisor.helpers.push(stop),

@@ -187,7 +187,7 @@ impl ServiceBuilder {
     /// [`DatabaseTransport`]. [`start`](Self::start) fails if the service already has a broker, or is built
     /// [`without_relay`](Self::without_relay). Requires the `relay` feature.
     ///
-    /// This adds a relay [beside the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. The relay
+    /// This adds a relay that [keeps the feed](RelayBuilder::beside_feed), and is safe in a rolling deployment. It
     /// publishes the events since its first start. If the call is removed again, they wait for a relay until that is
     /// retired with `outbox retire relay`.
     ///
@@ -348,6 +348,10 @@ impl ServiceBuilder {
     /// [`start`](Self::start) fails if `name` is repeated or does not consist of 1 to 64 ASCII letters, digits, `-`,
     /// `_`, `.` or `:`. It also fails unless the service uses the database transport of its own database.
     ///
+    /// The service needs the roles `outbox_writer`, `outbox_relay` and `outbox_consumer`. During a long run, the
+    /// backlog of `outbox.jobs` includes all later events. Removing the last job with `outbox jobs remove` also deletes
+    /// that consumer's subscription and inbox, which needs the privileges of `outbox consumers remove --delete-inbox`.
+    ///
     /// ```
     /// use std::time::Duration;
     /// use outbox_runtime::{ServiceBuilder, job::every, prelude::*};
@@ -387,10 +391,16 @@ impl ServiceBuilder {
     /// nearer than its next one. Releases that run together append the times of both schedules.
     ///
     /// The timer of a removed schedule stays until it is cancelled, so that a rollback resumes it.
+    /// Run `outbox timers cancel` after the rollout. A service that still declares a cancelled timer restarts it from
+    /// the current time.
     ///
     /// [`start`](Self::start) fails if `name` is repeated or is not a valid name for a timer, if the aggregate requires
     /// a tenant, or if the first occurrence cannot be built or is not in the future. Later errors and panics are stored
     /// on the timer, and retried every five seconds.
+    ///
+    /// The event has no tenant, so let its handler append an event for each one. The remaining effects of a superseded
+    /// occurrence do not run; use `Missed::All` if they must. On a broker, give a new consumer of the event
+    /// `StartFrom::Beginning`.
     ///
     /// ```
     /// use chrono::{DateTime, TimeDelta, Utc};
@@ -436,7 +446,17 @@ impl ServiceBuilder {
 
     /// Sends every committed event to the streams of `live`, in each process that calls this.
     ///
-    /// Requires the database transport, alone or beside a broker. See [`Live`].
+    /// Requires the database transport, alone or together with a broker. See [`Live`].
+    ///
+    /// If the outbox has no subscription and no relay, the service adds the subscription `outbox.live`, so that events
+    /// reach the feed. It has no backlog, and all replicas share it. A consumer that you add later then needs a start.
+    /// A service built [`without_relay`](Self::without_relay) adds no subscription.
+    ///
+    /// If a relay runs in another process, start it with `beside_feed` before this service. Until then, the streams are
+    /// interrupted. If that relay has never run, also call `without_relay`, because the service would otherwise move
+    /// the relay's events to the feed.
+    ///
+    /// In a `TestService`, the streams receive their events during `settle`.
     #[doc(alias("broadcast", "server-sent events", "websocket"))]
     pub fn live(mut self, live: &Live) -> Self {
         self.database("live");
@@ -585,7 +605,7 @@ impl ServiceBuilder {
             }
             for (consumer, source) in self.consumers {
                 self.components.reserve_names(&consumer)?;
-                // A relay of this service may yet allow the feed beside its broker.
+                // A relay of this service may yet allow both the feed and its broker.
                 if let Some(db) =
                     default_feed.as_ref().filter(|_| source.is_none() && self.components.relays.is_empty())
                 {

@@ -2,12 +2,13 @@
 //!
 //! A parked event blocks only the later events of its own aggregate, which follow in order once it is repaired. A
 //! repair keeps the event's ID and sequence. It is stored in the database and does not wait for a relay or consumer.
+//! The payloads of later events are unchanged, even if they refer to replaced content.
 //!
 //! - [`Target::Outbox`]: a relay picks up the repair immediately if it runs in the same process, and otherwise within
 //!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
 //!   the original followed by the repaired event.
 //! - [`Target::Consumer`]: the consumer picks up the repair within two seconds. Other consumers are not affected.
-//!   `outbox_consumer_repairs` keeps the original. A rebuild of a projection does not repeat the repair.
+//!   `outbox_consumer_repairs` keeps the original. A rebuild of a projection repeats its skips and replacements.
 //!
 //! ```
 //! use outbox_runtime::admin::{AdminError, repair::{self, Audit, RepairFilter, Target}};

@@ -33,6 +33,9 @@ use crate::{
 /// Each method takes a pool or a transaction, like `save`. Its [`SaveError`] converts to a `DbErr`. An error or a
 /// cancellation has the same effect on a transaction as that of a save.
 ///
+/// To find the old values, `update` reads the row first. So does the `save` or `delete` of a root that was not loaded
+/// just before in the same transaction. `modify` sends the same statements as with a handwritten event.
+///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/entity.rs"));
 /// # entity!(tags, "tags", { pub id: i64, pub name: String, pub colour: String });

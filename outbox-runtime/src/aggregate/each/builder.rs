@@ -55,6 +55,12 @@ type BoxedPageHook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, any
 /// All events get the [tenant](crate::aggregate::with_tenant) in whose scope the call is awaited, so the query must
 /// select only that tenant's rows.
 ///
+/// The query can have filters and joins. An order, limit or offset is refused, as is an `ENUM` key on MySQL. Deadlocks
+/// and lock timeouts are retried as in [`transact`].
+///
+/// The call is refused inside a handler or `transact`, because its pages would stay committed after a rollback. Use
+/// `load_all` and `save_all` there, or store a request for a background task.
+///
 /// # Errors
 ///
 /// See [`ModifyEachError`]. Rejected rows are not an error, so check [`Progress::rejected`].

@@ -114,6 +114,29 @@ use crate::{
 /// [`handler_timeout`](ConsumerBuilder::handler_timeout) and at least one minute, unless the connection already has a
 /// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
 /// limit counts as a failed attempt after at most three occurrences.
+///
+/// # Isolation
+///
+/// - Retries use at most half of an instance's concurrency, and about 20 of them may fail per second.
+/// - If slow events of one aggregate fill the buffer, they are parked in bulk so that other events can run. They count
+///   as parked (`behind_parked`) instead of as lag, and need no repair.
+/// - An instance that is full, and finishes nothing for ten seconds longer than the handler timeout, leaves its events
+///   to the other instances until it can take work again. A step that is within its timeout counts as progress.
+/// - After an exit without a graceful shutdown, the next instance records which events are running. An event that was
+///   running in two more crashes runs alone, and is quarantined if it then crashes the process three times in a row.
+///
+/// These rare failures are not isolated:
+///
+/// - Thousands of retries keep failing, and other retries share their rate. Skip the events, or return
+///   `unavailable_for` with a long delay.
+/// - The broker sends only a few unacknowledged events per partition, so a slow aggregate delays its partition. Give
+///   the slow handler its own consumer.
+/// - Handlers block their threads. Each takes one of Tokio's workers, and the process stops if none is left. The
+///   consumer logs the event, and `outbox doctor` reports the instance. Restart it, and use `spawn_blocking`.
+/// - A saga's timeout crashes the process, or only several events together do, so nothing is quarantined. Fix the code,
+///   or lower the concurrency.
+/// - A stalled instance has received messages from SQS or has a projection's transaction open, or an instance keeps its
+///   heartbeat but cannot start transactions. Its events wait until you restart it.
 #[derive(Debug)]
 #[must_use = "dropping a consumer aborts it: keep the handle and call `run_until` or `stop`"]
 #[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
@@ -254,6 +277,9 @@ impl Projection {
 /// [`handler_timeout`](ConsumerBuilder::handler_timeout) applies to each call of a method. Failed documents are retried
 /// without a limit, with the backoff of [`retries`](ConsumerBuilder::retries). Nothing is sent from a
 /// database that `outbox mark-copy` has marked.
+///
+/// An index works with any transport and any retention, but reads rows only in the database that has saved their
+/// events. To index another service's events, let a consumer store them in an aggregate of your own.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Index;
@@ -528,6 +554,9 @@ impl ConsumerBuilder {
     ///
     /// Earlier events come from the consumer's [logs](Self::outbox), or else from what its broker retains. Any start other
     /// than the beginning enables [`join_mid_stream`](Self::join_mid_stream), and needs synchronized clocks.
+    ///
+    /// A consumer that starts at the beginning reads the whole log, and passes the earlier events of its aggregates
+    /// that it does not handle. If the log is long, use [`StartFrom::At`] with a time shortly before the deployment.
     pub fn start_from(mut self, start: StartFrom) -> Self {
         self.consumer_options().start_from = Some(start);
         self
@@ -616,6 +645,10 @@ impl ConsumerBuilder {
     ///
     /// The value is not stored, and need not be serializable. After an error or a crash, the closure computes it again
     /// from the stored responses. A transaction that is repeated after a conflict gets a clone.
+    ///
+    /// The handler does not run if the closure fails or an operator skips the event. Changing the value, or switching
+    /// between this method and `effects`, repeats no call. The event set must not split events; to handle the parts,
+    /// decode [`Delivery::envelope`] in the handler.
     ///
     /// ```
     /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
@@ -819,6 +852,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     ///
     /// These logs are only read, and are merged by time. `db` must be the primary, because a replica may lack published
     /// events. A projection without a log reads what its broker retains, never counts as caught up and cannot be rebuilt.
+    ///
+    /// After the logs, a projection continues with the broker's messages, beginning ten minutes before its first start.
+    /// One that has switched from the feed of its own database keeps that log without this call.
     #[doc(alias("backfill", "catch up"))]
     pub fn outbox(mut self, db: DatabaseConnection) -> Self {
         self.config.logs.push(db);
@@ -887,6 +923,9 @@ impl<K: 'static> ConsumerBuilder<K> {
     /// A starting instance also tries each failing event at once, so that a deployed fix needs no repair. If that
     /// fails, it counts as no attempt, and the event keeps its retry time. An [unordered](Self::unordered) consumer
     /// whose policy [lists its delays](RetryPolicy::delays) makes no such attempt.
+    ///
+    /// Time in which the consumer is paused or stopped uses no attempts. Each failure from the eighth on is logged as
+    /// an error. One instance makes each retry, but if a step fails within milliseconds, two can both make its call.
     ///
     /// A [`Projection`] that halts at a failure has no limit on attempts. It waits at most 30 seconds between them, or
     /// the minimum delay if that is longer.

@@ -50,12 +50,31 @@ impl Delivery {
     ///
     /// If a handler rejects such an event, the consumer omits it instead of quarantining it. The consumer
     /// [chooses](crate::consumer::ConsumerBuilder::effects_for_erased_events) whether its effects run.
+    ///
+    /// - The event is omitted at once after a `permanent` error, if its payload does not decode, or if the database
+    ///   refuses a value.
+    /// - It is never omitted after `unavailable`, a timeout, an I/O error, a failed call or another database error.
+    /// - After any other error or a panic, it is omitted once the last attempt has failed. A projection with
+    ///   `order_by_aggregate` instead retries five times within a second. The error may have been temporary, so `outbox
+    ///   verify` reports the event until you run or dismiss it, or a rebuild applies it.
+    ///
+    /// The same rules apply to the events between an omitted one and the erasure, because they may need its rows. A
+    /// projection in the feed's order omits only a payload that does not decode, and otherwise halts.
     pub fn is_erased(&self) -> bool {
         self.event.is_erased()
     }
 
     /// Returns whether a field in `#[event(secret(…))]` has lost its value, because it was cleared from the log or
     /// this reader does not receive it.
+    ///
+    /// Every service in a program that declares a secret clears the log, even without a retention. It waits until each
+    /// consumer that handles the type has applied, parked, skipped or given up the event, or for the first such
+    /// consumer. If the process stops at that moment, a periodic scan clears the secret about an hour later. Unlike an
+    /// erasure, clearing keeps the headers and appends no event.
+    ///
+    /// A parked copy, its errors and its effects' responses are cleared when the consumer finishes with the event.
+    /// Until then, you can retry or skip the event, but not replace it. An error that quotes the whole value shows
+    /// `[secret]` instead, but one that quotes only a part is not masked.
     pub fn is_secret_cleared(&self) -> bool {
         secret::has_lost_secret(self.headers())
     }

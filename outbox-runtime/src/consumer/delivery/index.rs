@@ -156,6 +156,7 @@ pub trait ExternalIndex: Send + Sync + 'static {
     ///
     /// Return [`permanent`] if the index rejects a document's content. Any other error may be an outage, so it slows
     /// down the calls, and the index does not count as caught up.
+    /// A rejected document does not keep the index from counting as caught up.
     fn send(
         &self,
         writes: Vec<IndexWrite<Self::Id, Self::Document>>,
@@ -172,6 +173,11 @@ pub struct IndexWrite<Id, Document> {
     ///
     /// A call can arrive after its sender has timed out or died. To ignore it, the index must compare and store the
     /// version atomically with the write, and keep it after a delete.
+    ///
+    /// - In Elasticsearch and its forks, use `version_type: external`, check each item of a bulk response, and accept
+    ///   status 409. Index an empty document instead of deleting, because a delete keeps its version only for
+    ///   `index.gc_deletes`, 60 seconds by default.
+    /// - In Redis, compare in a Lua script. Store the argument as given, because `tostring` rounds it.
     pub version: i64,
     /// The whole document, or `None` to delete it.
     pub document: Option<Document>,

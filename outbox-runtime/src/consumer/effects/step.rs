@@ -42,6 +42,9 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 /// Responses are stored as JSON of up to [`MAX_EFFECT_RESPONSE`] bytes. Return a final negative result, such as a
 /// declined card, as `Ok`, so that it is stored instead of retried.
 ///
+/// A manual retry uses the same keys. Replacing the event's payload neither undoes nor repeats a successful step. The
+/// rows expire with their event's inbox row, and those of unfinished steps have a `state` other than `succeeded`.
+///
 /// # Step names
 ///
 /// A name consists of 1 to 64 ASCII letters, digits, `-`, `_`, `.` or `:`. It must be unique for the event across all

@@ -1,4 +1,4 @@
-//! How events reach the feed for a service with live streams, beside consumers and relays or without them.
+//! How events reach the feed for a service with live streams, with or without consumers and relays.
 
 use outbox_runtime::{
     admin::{self, Cleanup},

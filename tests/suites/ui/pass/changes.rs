@@ -1,4 +1,4 @@
-//! `changes(…)` in both forms of a root, beside methods that have the names of `Tracked`.
+//! `changes(…)` in both forms of a root, together with methods that have the names of `Tracked`.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{DatabaseConnection, DbErr};
