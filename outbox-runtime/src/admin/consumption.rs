@@ -113,6 +113,10 @@ pub async fn consumptions(
 /// record. It is unhandled immediately if `db` can read it from the log, even if the consumer has not reached it. If
 /// the log is in another database or is not readable, the wait times out.
 ///
+/// The role needs `SELECT` on `outbox_consumer_registry`, `outbox_consumer_processed`, `outbox_consumer_parked` and
+/// `outbox_consumer_repairs`, and for an index on `outbox_consumer_documents`. To recognize an omitted or expired
+/// event, it also needs `SELECT` on `outbox_events` and `outbox_consumer_positions`.
+///
 /// Under a `testing::TestService`, a wait with a non-zero timeout runs the reader and then checks once.
 ///
 /// # Errors

@@ -151,6 +151,10 @@ pub enum WaitError {
 /// Readers store their progress periodically, so this can take a few seconds without a backlog, and five more with a due
 /// timer. For a single event, [`wait_for_consumer`](super::wait_for_consumer) is faster.
 ///
+/// The role needs `SELECT` on `outbox_consumer_registry`, `outbox_consumer_parked` and `outbox_meta`, and on the
+/// columns `event_type`, `due_at`, `fire_at` and `recurs_after` of `outbox_timers`. For a consumer, the wait also reads
+/// `outbox_pending`, `outbox_feed` and `outbox_subscriptions`. For an index, it reads `outbox_consumer_documents`.
+///
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::{ServiceBuilder, admin};

@@ -76,7 +76,7 @@ async fn database_transport_privileges_are_sufficient() {
 async fn privileges_are_sufficient_to_add_and_retire_either_side() {
     on_both_databases(false, async |fixture| {
         let db = &fixture.db;
-        for part in [READING_A_LOG, "\n## Database transport\n", "\n## A relay beside the feed\n"] {
+        for part in [READING_A_LOG, "\n## Database transport\n", "\n## A relay with the feed\n"] {
             for statement in grants::statements(part, true) {
                 db.run(&fixture.prefix_roles(&statement)).await;
             }

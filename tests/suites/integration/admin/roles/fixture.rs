@@ -142,7 +142,7 @@ impl RoleFixture {
         } else {
             "\n### On MariaDB\n"
         };
-        for statement in grants::statements(heading, true) {
+        for statement in grants::example_user(heading) {
             self.db.run(&self.prefix_roles(&statement)).await;
         }
         self.connect(&self.prefix_roles("shop")).await

@@ -1,11 +1,12 @@
-//! Extracts SQL from `book/src/database-privileges.md`, so that the tests run the documented statements.
+//! Extracts SQL from `examples/operations/grants.sql` and `book/src/database-privileges.md`, so that the tests run the
+//! documented statements.
 
-use std::{fs, sync::LazyLock};
+use std::{fs, path::Path};
 
-/// Read at run time, so that editing the page does not trigger a rebuild.
-static PAGE: LazyLock<String> = LazyLock::new(|| {
-    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../book/src/database-privileges.md")).unwrap()
-});
+/// Reads a file of the repository at run time, so that editing it does not trigger a rebuild.
+fn read(path: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)).unwrap()
+}
 
 /// One privilege of one role on one table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,13 +29,24 @@ impl Grant {
 
 pub const PRIVILEGES: &str = "\n## Creating the roles\n";
 
-/// Returns the SQL statements under `heading`. Paragraphs that start with `-- Only` are optional.
+/// Returns the statements of the section `heading` in `grants.sql`, whose headings are comments that start with `##`.
+/// Paragraphs that start with `-- Only` are optional.
 pub fn statements(heading: &str, with_optional: bool) -> Vec<String> {
-    let (_, below) = PAGE.split_once(heading).unwrap_or_else(|| panic!("no heading {heading:?}"));
-    let level = heading.split(' ').next().unwrap();
-    let section = below.split(&format!("{level} ")).next().unwrap().split("\n## ").next().unwrap();
-    let blocks = section.split("```sql\n").skip(1).map(|block| block.split("```").next().unwrap());
-    let paragraphs = blocks.flat_map(|block| block.split("\n\n"));
+    let file = read("examples/operations/grants.sql").replace("\n-- ## ", "\n## ");
+    let (_, below) = file.split_once(heading).unwrap_or_else(|| panic!("no heading {heading:?}"));
+    split_statements(below.split("\n## ").next().unwrap(), with_optional)
+}
+
+/// Returns the statements with which the guide creates its example user under `heading`.
+pub fn example_user(heading: &str) -> Vec<String> {
+    let page = read("book/src/database-privileges.md");
+    let (_, below) = page.split_once(heading).unwrap_or_else(|| panic!("no heading {heading:?}"));
+    let (_, block) = below.split_once("```sql\n").expect("the section should have a block of SQL");
+    split_statements(block.split("```").next().unwrap(), true)
+}
+
+fn split_statements(sql: &str, with_optional: bool) -> Vec<String> {
+    let paragraphs = sql.split("\n\n");
     let included = paragraphs.filter(|paragraph| with_optional || !paragraph.starts_with("-- Only"));
     let code = included.flat_map(str::lines).map(|line| line.split("--").next().unwrap().trim());
     let statements = code.collect::<Vec<_>>().join(" ");
