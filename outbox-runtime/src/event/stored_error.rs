@@ -16,6 +16,10 @@
 //! TEXT`, and show only the part before the first `]`, so they hide the full text of this form too. They never wrote
 //! `[safe: [` themselves: they removed the brackets from safe text, escaped a handler's text that starts with `[safe:
 //! `, and began other errors with the library's own words.
+//!
+//! The kind `library` marks the library's own explanations, which quote no redacted field and are always shown. An
+//! error without a kind, such as that of a publisher, a timer or an older release, is hidden if its event has redacted
+//! fields.
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -7,6 +7,9 @@
 //!
 //! The `outbox` and `inbox` modules list the writers of each table. In those lists, *operators* write through `admin`,
 //! which the command line and the dashboard call.
+//!
+//! The comment at the top of a module describes the columns of its tables. The guide's chapter on tables describes
+//! those of the tables that applications query.
 
 pub(crate) mod cleanup;
 pub(crate) mod copy;

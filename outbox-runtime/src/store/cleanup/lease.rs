@@ -5,6 +5,12 @@
 //!
 //! A process may stall, and resume after another has taken its lease. Every claim therefore increments a fencing token,
 //! and a write with an old token changes nothing.
+//!
+//! The table `outbox_cleanup_leases` has the columns `task`, `owner`, `lease_until`, `next_due` and `fence`, and also:
+//!
+//! - `warned_at`: the time of the last warning about events that cannot expire.
+//!
+//! In a `secrets:…` row, no secret is older than `next_due`, and `owner` is the oldest event that has one.
 
 use std::time::Duration;
 

@@ -3,6 +3,9 @@
 //!
 //! The effective retention is `$1` milliseconds or the longest retention of a live process, whichever is greater. Each
 //! statement computes it again, so a process that starts during a pass is taken into account.
+//!
+//! The table `outbox_expired` has the columns `event_type` and `expired_until`. It has the time of the newest deleted
+//! event of each type.
 
 use sea_orm::ConnectionTrait as _;
 use uuid::Uuid;

@@ -4,6 +4,12 @@
 //! would delete events that the second still needs. Each process therefore advertises its retention, and cleanup
 //! applies the longest one. A relay does so in `outbox_relays`, and a service without a relay in `outbox_retentions`.
 //! An advertisement expires by the database clock, unless it is renewed.
+//!
+//! The table `outbox_retentions` has the column `retention_ms`, and also:
+//!
+//! - `heartbeat_until`: the retention applies until this time.
+//!
+//! It has one row per duration.
 
 use std::time::Duration;
 

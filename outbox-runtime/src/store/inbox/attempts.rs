@@ -1,4 +1,10 @@
 //! The latest failed attempts of each event (`outbox_consumer_attempts`).
+//!
+//! The table `outbox_consumer_attempts` has the columns `consumer_name`, `event_id`, `aggregate_key`,
+//! `aggregate_sequence`, `event_type`, `attempt_number`, `error`, `instance_id`, `instance_label`, `failed_at` and
+//! `expires_at`, and also:
+//!
+//! - `slot`: 0 to 4; the oldest is reused.
 
 use std::time::Duration;
 

@@ -2,6 +2,14 @@
 //!
 //! A delivery *marks* a document in its event's transaction, and the holder of the lease deletes the row after it has
 //! sent the document. Each mark has a random token, so that one which commits during the call keeps its row.
+//!
+//! The table `outbox_consumer_documents` has the columns `consumer_name`, `document_id`, `due_at`, `is_retry`,
+//! `attempt_count` and `last_error`, and also:
+//!
+//! - `document_key`: a hash of the ID.
+//! - `mark`: changes with each event.
+//! - `stale_since`: the time of the oldest unsent change, unless the document was rejected.
+//! - `is_erased` and `repeat_at`: whether an erasure sends the document twice, and the time of the second call.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -5,6 +5,23 @@
 //!
 //! An attempt that is running during the erasure can also store a response or an error afterwards. Instead of guarding
 //! each of those writes, the consumer clears its copies again at that row's `next_pass_at`.
+//!
+//! The table `outbox_consumer_erasures` has the columns `consumer_name`, `aggregate_key`, `aggregate_sequence` and
+//! `received_at`, and also:
+//!
+//! - `event_id` and `envelope`: those of the event `outbox.erased`.
+//! - `next_pass_at`: when the consumer next clears late writes, or null once the erasure has finished.
+//!
+//! Its rows are never deleted, because an original can arrive later.
+//!
+//! The table `outbox_consumer_omissions` has the columns `consumer_name`, `event_id`, `aggregate_key`,
+//! `aggregate_sequence` and `event_type`, and also:
+//!
+//! - `only_effects`: whether the handlers ran.
+//! - `omission_id`: orders the rows.
+//! - `in_doubt`: whether an external call has an unknown outcome.
+//!
+//! Only a rebuild or `consumers remove --delete-inbox` deletes its rows.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};

@@ -1,4 +1,22 @@
 //! The heartbeats of consumer instances (`outbox_consumer_instances`).
+//!
+//! The table `outbox_consumer_instances` has the columns `consumer_name`, `instance_id`, `state`, `last_error`,
+//! `lag_events`, `started_at`, `heartbeat_at`, `progress_at` and `error_at`, and also:
+//!
+//! - `instance_label`: the host and the application's version.
+//! - `problem`: why the instance is not ready, or that it has failed.
+//! - `version`: a projection's version.
+//! - `refusal`: why that version cannot rebuild.
+//! - `expires_at`: when others take over.
+//! - `quiet_until`: a quiet instance counts as alive until this time.
+//! - `is_withdrawn`: whether the instance is stopping or stalled, and gives up its lease.
+//! - `reads_feed`: whether the instance reads the feed, so that those on a broker stand by.
+//! - `loss_at`: when dropped messages were found.
+//! - `drained_at`: the broker has no message from before this time left to deliver.
+//! - `running_events`: the IDs of the running events, which are recorded after a crash.
+//! - `isolated_event`: the event that runs alone after several crashes.
+//!
+//! A starting instance deletes the rows of its consumer that are over an hour old.
 
 use std::{env, sync::LazyLock, time::Duration};
 

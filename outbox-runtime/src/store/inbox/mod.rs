@@ -41,6 +41,11 @@
 //!   Operators challenge quiet rows, and delete.
 //! - `outbox_consumer_meta` has the revision and the inbox's ID. `migrate` inserts, and `admin::unstable::set_copy`
 //!   updates.
+//!
+//! The table `outbox_consumer_meta` has the columns `is_copy`, `revision`, `compatible_revision` and `only_row`, and
+//! also:
+//!
+//! - `inbox_id`: a random ID, which identifies the owner of a group in a broker.
 
 pub(crate) mod attempts;
 pub(crate) mod batch;

@@ -1,4 +1,14 @@
 //! Events that a consumer has acknowledged but cannot apply yet (`outbox_consumer_parked`).
+//!
+//! The table `outbox_consumer_parked` has the columns `consumer_name`, `event_id`, `ordering_key`, `aggregate_type`,
+//! `aggregate_id`, `aggregate_sequence`, `envelope`, `event_type`, `attempt_count`, `retry_at`, `last_error`,
+//! `error_group`, `changed_at` and `since`, and also:
+//!
+//! - `reply_to`: the saga command that the event may answer.
+//! - `supersedable`: whether the event is an occurrence with `Missed::Last`.
+//! - `reason`: `newer_version`, `gap`, `failing`, `unavailable`, `quarantined`, `behind_parked` or `sequence_conflict`.
+//! - `late`: whether the event runs out of order.
+//! - `declined_by`: a hash of the release that was too old for the event.
 
 use std::{borrow::Cow, collections::HashSet, sync::OnceLock, time::Duration};
 

@@ -1,6 +1,15 @@
 //! The last applied sequence of each aggregate (`outbox_consumer_positions`).
 //!
 //! The row lock on a position serializes work on the aggregate across all instances of a consumer.
+//!
+//! The table `outbox_consumer_positions` has the columns `consumer_name`, `ordering_key` and `last_sequence`, and also:
+//!
+//! - `first_sequence`: where the consumer has joined mid-stream, the number after the erasure of a filtered aggregate,
+//!   or null.
+//! - `latest_event_micros`: the latest `occurred_at` that the consumer has passed, as Unix time.
+//! - `failing_since`: the first failure of a job with `Missed::Last` since its last success.
+//!
+//! Its rows never expire.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};

@@ -1,8 +1,14 @@
 //! Deduplication by event ID (`outbox_consumer_processed`).
 //!
-//! The inbox has an index by time. It causes a quarter of the WAL of a batch's bookkeeping. The primary key cannot
-//! replace it, because the ID of a foreign or replayed event says nothing about the age of its row. Every cleanup pass
-//! and throughput chart would have to read the whole inbox.
+//! The inbox has an index by time, although that adds to the WAL of every event. The primary key cannot replace it,
+//! because the ID of a foreign or replayed event is unrelated to the age of its row. Every cleanup pass and throughput
+//! chart would have to read the whole inbox.
+//!
+//! The table `outbox_consumer_processed` has the columns `consumer_name`, `event_id` and `processed_at`, and also:
+//!
+//! - `skipped`: whether the event was discarded, given up, or replaced by a skip marker.
+//! - `superseded`: whether a newer occurrence has superseded the event.
+//! - `unhandled_type`: the type of an unhandled or skipped event, until it is run or dismissed, or `outbox.given_up`.
 
 use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;

@@ -6,6 +6,20 @@
 //!
 //! A reset, a takeover and a release that reads more events increment the generation, and every delivery and checkpoint
 //! checks it. PostgreSQL uses an advisory lock, because a shared row lock creates multixacts.
+//!
+//! The table `outbox_consumer_registry` has the columns `consumer_name` and `paused_at`, and also:
+//!
+//! - `alias`: the consumer's name after a rename.
+//! - `record`: JSON text with the kind, input, start, handled types, aggregates, progress and the new types that it
+//!   ignores or waits at.
+//! - `applied_until`: a projection has applied everything committed before this time.
+//! - `index_version`: the latest version of an index's writes.
+//! - `reader_id`: the active instance, whose heartbeat keeps this lease.
+//! - `owner`, `lease_until`, `next_due` and `fence`: the cleanup lease.
+//! - `expired_before`: cleanup has deleted only inbox rows from before this time.
+//!
+//! The table `outbox_consumer_generations` has the columns `consumer_name` and `generation`. A rebuild, a takeover or a
+//! new event type or aggregate increments the generation.
 
 use std::time::Duration;
 

@@ -2,6 +2,15 @@
 //!
 //! An event can precede its instance, whose row cannot be locked yet. A start, an arrival and an expiry therefore lock
 //! the key's row first, so that the later of them sees the result of the earlier.
+//!
+//! The table `outbox_consumer_saga_buffer` has the columns `saga_name`, `saga_key`, `event_id`, `event_type`,
+//! `envelope`, `consumer_name`, `aggregate_key`, `aggregate_sequence`, `deadline`, `retry_at` and `last_error`, and
+//! also:
+//!
+//! - `arrival`: the order within the key.
+//!
+//! The table `outbox_consumer_saga_keys` has the columns `saga_name`, `saga_key` and `has_started`. Its rows are never
+//! deleted.
 
 use std::time::Duration;
 

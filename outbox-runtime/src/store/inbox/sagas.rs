@@ -2,6 +2,18 @@
 //!
 //! Instances belong to a saga's name, not to a consumer. So does the saga's [`Registration`], which is in
 //! `outbox_consumer_saga_definitions`.
+//!
+//! The table `outbox_consumer_saga_definitions` has the column `saga_name`, and also:
+//!
+//! - `record`: JSON text with the consumers, start types, steps, outside event types and shortest retention.
+//!
+//! A starting consumer compares the row with its own definition.
+//!
+//! The table `outbox_consumer_sagas` has the columns `saga_name`, `saga_key`, `step`, `revision`, `started_at`,
+//! `deadline`, `stuck_reason`, `stuck_since` and `finished_at`, and also:
+//!
+//! - `phase`: `running`, `compensating`, `completed`, `compensated` or `abandoned`.
+//! - `record`: JSON text with the planned steps, state, history, requested repair and headers.
 
 use std::time::Duration;
 

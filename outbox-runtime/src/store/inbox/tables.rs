@@ -1,4 +1,8 @@
 //! The application's tables that a projection has declared, and their owners (`outbox_consumer_tables`).
+//!
+//! The table `outbox_consumer_tables` has the columns `table_name` and `consumer_name`, and also:
+//!
+//! - `table_id`: on PostgreSQL, reveals a recreated table.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

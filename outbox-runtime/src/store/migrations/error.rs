@@ -21,6 +21,7 @@ pub enum MigrateError {
     #[error("{0}")]
     InvalidConfig(String),
     /// Two structs in the program emit the same event type and version. Use one struct, or change the `type` of one.
+    /// Only `migrate` and the startup of a relay or service detect this, within their own binary.
     #[error(transparent)]
     DuplicateEvent(#[from] DuplicateEventError),
     /// A statement failed, or this build can neither use nor upgrade the schema's revision.

@@ -1,4 +1,6 @@
 //! Deletes the pending rows of events that the broker has acknowledged.
+//!
+//! The table `outbox_published` has the columns `event_id` and `published_at`. It has only late publications.
 
 use std::collections::BTreeSet;
 

@@ -2,6 +2,12 @@
 //!
 //! Ordering keys are hashed to 64 slots. A row of `outbox_subscribers` states that the events of some slots are
 //! acknowledged up to a position. That stays true for every later reader of the slots, so instances need no leases.
+//!
+//! The table `outbox_subscribers` has the columns `instance_id`, `subscription_id`, `next_position` and
+//! `heartbeat_until`, and also:
+//!
+//! - `slots`: a bit per hash slot.
+//! - `is_quiet`: whether the instance runs alone, and `heartbeat_until` is minutes ahead.
 
 use std::{collections::HashMap, time::Duration};
 

@@ -12,6 +12,12 @@
 //! A feed writer checks the setting in its own statement. A relay reads it once after claiming lanes, and each change
 //! ends all leases, so the relay's fenced statements need no check. A change therefore waits for those statements, but
 //! never for a save.
+//!
+//! The table `outbox_fanout` has the column `only_row`, and also:
+//!
+//! - `relay_since`: if the feed came first, the time since which the relay publishes every event.
+//!
+//! It has one row while the outbox has both the feed and a relay.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use uuid::Uuid;

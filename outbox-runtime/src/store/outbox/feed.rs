@@ -4,6 +4,12 @@
 //! concurrent appends only one succeeds, so positions are dense and in commit order without a lock.
 //!
 //! A batch stays as long as its events, so that a catch-up reads them in the order of their live delivery.
+//!
+//! The table `outbox_feed` has the columns `first_position`, `next_position`, `stamp`, `published_at`, `oldest_at` and
+//! `event_ids`, and also:
+//!
+//! - `headers`: those of a replay.
+//! - `unseen`, `sweep_xid` and `sweep_until`: only on PostgreSQL.
 
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Value};
 use serde_json::json;

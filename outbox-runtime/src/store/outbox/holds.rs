@@ -9,6 +9,12 @@
 //! If the reply to a statement is lost, the relay sends it again, and an operator may have acted in between. Writing a
 //! hold again therefore never overwrites a repair, and a hold is never released while its first event is pending. The
 //! tests `repeated_write_keeps_a_repair` and `repeated_release_keeps_the_hold_of_a_pending_head` cover these rules.
+//!
+//! The table `outbox_holds` has the columns `sequence_name`, `sequence_id`, `lane`, `event_id`, `aggregate_sequence`,
+//! `attempt_count`, `retry_at`, `last_error`, `error_group`, `changed_at` and `since`, and also:
+//!
+//! - `state`: `retrying`, `quarantined` or `releasing`.
+//! - `released_through`: the last sequence number released so far.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,8 @@
 //! Idempotency keys and the responses stored with them.
+//!
+//! The table `outbox_idempotency_keys` has the columns `fingerprint`, `response` and `recorded_at`, and also:
+//!
+//! - `idempotency_key`: preceded by any tenant and U+001F.
 
 use std::time::Duration;
 

@@ -1,4 +1,14 @@
 //! Lanes, their leases and relay heartbeats. Expiry uses the database clock.
+//!
+//! The table `outbox_lanes` has the columns `lane`, `claimed_by` and `claim_until`, and also:
+//!
+//! - `fence`: incremented by each claim.
+//!
+//! The table `outbox_relays` has the columns `relay_id`, `started_at`, `heartbeat_until`, `standby` and
+//! `broker_unavailable`, and also:
+//!
+//! - `retention_ms`: the relay's configured retention.
+//! - `error`: why the relay cannot publish.
 
 use std::{
     sync::{
@@ -250,8 +260,7 @@ pub(super) async fn lock_owned(
     let dialect = Dialect::of(tx)?;
     let sql = match dialect {
         // The timeouts stop a frozen relay from keeping its lanes locked, and a lock wait from delaying renewal. With
-        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms, and a cached plan could scan
-        // it.
+        // a long queue, JIT compilation would take longer than the statements, and a cached plan could scan it.
         Dialect::Postgres => format!(
             "WITH settings AS MATERIALIZED (
                SELECT set_config('idle_in_transaction_session_timeout', '10s', true),

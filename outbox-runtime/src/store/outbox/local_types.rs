@@ -3,6 +3,8 @@
 //! It covers the events that were not saved as local: earlier ones, those of an older release and those from SQL. The
 //! statement that reads an event for a broker also reads this table, so a running relay has no cache to refresh.
 //! Programs only add names, because they may be older than the release that added one.
+//!
+//! The table `outbox_local_types` has the column `event_type`.
 
 use std::collections::BTreeSet;
 

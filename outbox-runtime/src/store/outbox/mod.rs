@@ -43,11 +43,10 @@
 //!   rows.
 //! - `outbox_meta` has the revision, the lane count and the producer ID. `migrate` inserts, and operators update.
 //!
-//! On PostgreSQL 15, a new row with one event writes about 1,480 bytes of WAL. The log's age index takes 74 of them,
-//! but event IDs come from the producers' clocks and cannot replace it. The queue's primary key takes 72, and tells
-//! retention, holds and predecessor checks whether an event is pending. The second copy of the aggregate's type and ID
-//! takes 43, and Debezium maps both copies to headers. The index for feed writers takes about 65. Without it, the age
-//! index and the sequence's check, saves were only 3% faster.
+//! Each index and column adds to the WAL of a save, and these are kept deliberately. The log needs its age index,
+//! because event IDs come from the producers' clocks. The queue's primary key tells retention, holds and predecessor
+//! checks whether an event is pending. The log has a second copy of the aggregate's type and ID, and Debezium maps both
+//! copies to headers. Feed writers need their own index on the queue.
 
 pub(crate) mod append;
 pub(crate) mod by_id;

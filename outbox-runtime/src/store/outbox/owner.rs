@@ -2,6 +2,10 @@
 //!
 //! A broker may be down at startup, so its identity is checked before publishing. The record is not in `outbox_meta`,
 //! which saves can lock on MySQL.
+//!
+//! The table `outbox_owner` has the column `only_row`, and also:
+//!
+//! - `profile`: JSON with the outbox's name and destinations.
 
 use sea_orm::{DatabaseConnection, DbErr, Statement};
 use serde::{Deserialize, Serialize};

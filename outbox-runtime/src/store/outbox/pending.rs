@@ -1,4 +1,10 @@
 //! Reads the queue of unpublished events.
+//!
+//! The table `outbox_pending` has the columns `event_id` and `lane`, and also:
+//!
+//! - `position`: only the order of scans.
+//! - `held`: whether the event is parked.
+//! - `in_feed`: whether the feed has the event, so that it waits only for the relay.
 
 use sea_orm::{DatabaseConnection, DbErr, QueryResult, Statement};
 use serde_json::json;

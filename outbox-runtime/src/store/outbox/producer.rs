@@ -3,6 +3,12 @@
 //! The ID is stored in the database, so that it survives a restore. A copy of a sequence's row continues the sequence
 //! in another outbox, and consumers restore the order by parking. The events and the old row stay. A check constraint
 //! stops the old row from advancing, so appends need no extra statement.
+//!
+//! The table `outbox_meta` has the columns `producer_id`, `revision`, `compatible_revision` and `only_row`, and also:
+//!
+//! - `lanes`: the number of lanes.
+//! - `debezium_slot`: PostgreSQL only; the connector's slot, or `NULL` if relays publish.
+//! - `is_copy`: whether the database is marked as a staging copy.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 

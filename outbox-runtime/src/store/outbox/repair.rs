@@ -2,6 +2,9 @@
 //!
 //! A repair never modifies the log. It adds a row to `outbox_repairs`, which relays overlay on the original event,
 //! and a permanent entry to `outbox_audit`. The feed's readers get the original.
+//!
+//! The table `outbox_repairs` has the columns `event_id`, `kind`, `payload`, `schema_version`, `actor`, `reason` and
+//! `repaired_at`. Consumers of the feed get the original event.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
 use uuid::Uuid;

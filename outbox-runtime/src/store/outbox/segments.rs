@@ -6,6 +6,12 @@
 //!
 //! The feed orders the events that it has delivered. A relay may have published others before the feed began, or while
 //! it was retired. `outbox_feed_starts` gives each such period a place in the feed, and its events are read by time.
+//!
+//! The table `outbox_feed_starts` has the column `published_until`, and also:
+//!
+//! - `first_position`: the offset in the feed that follows a part of the log.
+//!
+//! Its rows are the parts that were published without the feed, which catch-ups read by time.
 
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};

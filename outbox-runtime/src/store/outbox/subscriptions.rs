@@ -1,4 +1,12 @@
 //! The subscriptions of the database transport. They exclude relays, unless `outbox_fanout` allows both.
+//!
+//! The table `outbox_subscriptions` has the columns `consumer_name`, `subscription_id`, `next_position` and
+//! `created_at`, and also:
+//!
+//! - `inbox_id`: empty until the consumer connects.
+//! - `protected_at`: set while a catch-up keeps cleanup from deleting events.
+//!
+//! It has the row `outbox.live` if only live streams read the feed.
 
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;

@@ -2,6 +2,15 @@
 //!
 //! A transaction that needs both locks takes the sequence's before the timer's. Every timer has a sequence row, so that
 //! lock also orders a timer against an erasure or a move of its aggregate.
+//!
+//! The table `outbox_timers` has the columns `name`, `timer_id`, `due_at`, `sequence_name`, `sequence_id`,
+//! `aggregate_type`, `aggregate_id`, `event_type`, `schema_version`, `payload`, `headers`, `size_bytes` and
+//! `last_error`, and also:
+//!
+//! - `owner` and `aggregate_key`: the aggregate's name, and its ID with any tenant.
+//! - `fire_at`: the next attempt.
+//! - `recurs_after`: the schedule's argument for a recurring event, whose `owner` is empty.
+//! - `postponed`: whether a changed schedule has postponed that occurrence.
 
 use std::collections::BTreeSet;
 

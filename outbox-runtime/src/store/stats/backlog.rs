@@ -57,8 +57,7 @@ impl Backlog {
 /// Measures the size and age of the backlog of unpublished events.
 ///
 /// This takes no locks and is cheap enough to call every few seconds. It runs at most six queries, which read every
-/// hold but only about 20,000 pending rows; SQLite counts all of them. With a million pending events it took 8 to 15 ms
-/// on PostgreSQL, 11 to 31 ms on MariaDB and 30 to 49 ms on SQLite. The queries do not share a snapshot.
+/// hold but only about 20,000 pending rows; SQLite counts all of them. The queries do not share a snapshot.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the outbox tables are missing or a query fails.
@@ -112,7 +111,7 @@ async fn estimate_pending(db: &DatabaseConnection, dialect: Dialect) -> Result<u
                WHERE table_schema = DATABASE() AND table_name = 'outbox_pending' */
              /*!80000 EXPLAIN FORMAT=TRADITIONAL SELECT lane FROM outbox_pending */"
         }
-        // Scanning the table takes about 25 ms per million rows, which is faster than scanning the event ID index.
+        // Scanning the table is faster than scanning the event ID index.
         Dialect::Sqlite => "SELECT count(*) AS rows FROM outbox_pending NOT INDEXED",
     };
     let Some(row) = autocommit::query_one(db, &dialect.statement(sql, [])).await? else { return Ok(0) };

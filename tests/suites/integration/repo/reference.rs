@@ -1,4 +1,5 @@
-//! Checks that every attribute key and column is documented, and that the guide lists every builder and error type.
+//! Checks that every attribute key, table and column is documented, that the guide lists every builder, and that the
+//! crate's documentation lists every error type.
 //!
 //! The lint `missing_docs` covers each option and variant, and `tests/run docs` checks the links to them.
 
@@ -94,9 +95,26 @@ fn every_attribute_key_is_documented() {
     assert!(missing.is_empty(), "not in outbox-macros/src/lib.rs: {missing:?}");
 }
 
+/// Returns the description of the columns of `table`, which is in the guide or in a module comment of `store`.
+fn column_docs<'a>(table: &str, guide: &'a str, comments: &'a [String]) -> Option<&'a str> {
+    if let Some((_, after)) = guide.split_once(&format!("\n| `{table}` |")) {
+        return after.lines().next();
+    }
+    if let Some((_, after)) = guide.split_once(&format!("The view `{table}`")) {
+        return after.split("\n## ").next();
+    }
+    let opening = format!("The table `{table}` has");
+    let (_, after) = comments.iter().find_map(|comment| comment.split_once(&opening))?;
+    after.split("The table `").next()
+}
+
 #[tokio::test]
 async fn every_table_and_column_is_documented() {
-    let tables = page("tables.md");
+    let guide = page("tables.md");
+    let mut comments: Vec<String> = Vec::new();
+    visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src/store"), &mut |_, text| {
+        comments.push(text.lines().map_while(|line| line.strip_prefix("//!")).collect());
+    });
     let db = TestDb::new(Kind::Sqlite).await;
     let columns = db
         .texts(
@@ -105,31 +123,28 @@ async fn every_table_and_column_is_documented() {
         )
         .await;
     assert!(columns.len() > 100, "{columns:?}");
-    let is_documented = |column: &&String| {
-        let (table, column) = column.split_once(' ').unwrap();
-        // A table is documented in one row, a view in a section of its own.
-        let table_docs = match tables.split_once(&format!("\n| `{table}` |")) {
-            Some((_, after)) => after.lines().next(),
-            None => {
-                tables.split_once(&format!("The view `{table}`")).and_then(|(_, after)| after.split("\n## ").next())
-            }
-        };
-        table_docs.is_some_and(|text| text.contains(&format!("`{column}`")))
-    };
-    let missing: Vec<&String> = columns.iter().filter(|column| !is_documented(column)).collect();
-    assert!(missing.is_empty(), "not in book/src/tables.md: {missing:?}");
+    let mut missing = Vec::new();
+    for entry in &columns {
+        let (table, column) = entry.split_once(' ').unwrap();
+        assert!(guide.contains(&format!("`{table}`")), "book/src/tables.md does not list `{table}`");
+        if !column_docs(table, &guide, &comments).is_some_and(|docs| docs.contains(&format!("`{column}`"))) {
+            missing.push(entry);
+        }
+    }
+    assert!(missing.is_empty(), "neither in a module comment of `store` nor in book/src/tables.md: {missing:?}");
 }
 
 #[test]
-fn every_error_type_is_linked() {
-    let errors = page("errors.md");
+fn every_error_type_is_listed() {
+    let overview = include_str!("../../../../outbox-runtime/doc/overview.md");
+    let (_, errors) = overview.split_once("\n# Errors\n").unwrap();
+    let listed: Vec<&str> = errors.split('`').filter_map(|path| path.rsplit("::").next()).collect();
     let api =
         [include_str!("../../../data/api/outbox-runtime.txt"), include_str!("../../../data/api/outbox-brokers.txt")]
             .concat();
     let enums = api.lines().filter_map(|line| line.strip_prefix("pub enum ")).map(identifier);
     let names: Vec<&str> = enums.filter(|name| name.ends_with("Error")).collect();
     assert!(names.len() > 15, "found only {names:?}; the format of the listings may have changed");
-    let missing: Vec<&str> =
-        names.into_iter().filter(|name| !errors.contains(&format!("/enum.{name}.html)"))).collect();
-    assert!(missing.is_empty(), "not in book/src/errors.md: {missing:?}");
+    let missing: Vec<&str> = names.into_iter().filter(|name| !listed.contains(name)).collect();
+    assert!(missing.is_empty(), "not in outbox-runtime/doc/overview.md: {missing:?}");
 }
