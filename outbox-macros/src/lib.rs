@@ -117,6 +117,28 @@ use proc_macro::TokenStream;
 ///
 /// Older structs use the current nested types. Decode them with `Payload::load`, which first edits the JSON to fit.
 ///
+/// - In a path, parents have the names that they have in version `in`. The first segment is a Rust field even if that
+///   field is flattened.
+/// - With `tag = "t", content = "c"`, write `pay[t = Card].c.fee` for a field and `pay.t::Card => Credit` for a
+///   variant.
+/// - Values and typed functions use the current nested types, even in the attribute of an older version. A `json`
+///   function keeps writing the layout of its own version.
+/// - A nested value is serialized by itself, without the serde attributes of its field. It cannot use `old` or `cx`,
+///   and must name its type: write `u32::default()` instead of `Default::default()`.
+/// - Next to `with` or `external`, nested changes run first. They cannot share an attribute with `json`.
+/// - Before a `json` step, write an added value whose type changes later as `json!(…)`, in the layout of its own
+///   version. A field and its copy from `old` must have the same later changes. The compiler checks both rules.
+/// - A renamed variant may have been merged into another, so a schema that is derived from the changelog lists both
+///   names.
+/// - An erasure may write the current nested layout into an older event. Builds from before the change may then fail to
+///   decode that event.
+/// - If you add an optional field and omit one of the paths to its type, the lock passes and the field is `None` there.
+///   The same applies to the inner levels of a recursive type.
+///
+/// A path cannot select one variant of an untagged enum, an element of a tuple, the keys of a map or the inner levels
+/// of a recursive type, and a rename cannot move a field to another level. For these changes, keep the old type under
+/// another name and use `retyped(field: OldType, with = path)`.
+///
 /// # Attributes of older versions
 ///
 /// Generated structs inherit allowed lints and serde container attributes, except `crate`, `default`, `from`,
@@ -244,7 +266,17 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 ///   new or loaded root, and keeps its value during a save.
 ///
 /// A save fails if a `#[sea_orm(ignore)]` field of a model has another value than its default, unless `silent` lists it.
-/// The save then resets it.
+/// The save then resets it. Such a field is always loaded with its default, so a save cannot detect that you have
+/// assigned the default.
+///
+/// # Hooks and triggers
+///
+/// `save` and `delete` run the entity's `ActiveModelBehavior` hooks before the commit, so an error in a hook rolls back
+/// the row and its events. Hooks cannot emit events. In an update, only the changed columns are `Set`.
+///
+/// A save reads back the changes that its own hooks and triggers make to the root and its children. A change by any
+/// other statement since the load fails the save, unless the column is in `generated(…)` and the save does not write
+/// it.
 ///
 /// # Short form for one table
 ///
@@ -308,6 +340,46 @@ pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
 ///
 /// The struct has a row and `#[children]` fields, as for [`macro@aggregate`], and dereferences to its row. Create it
 /// with a struct literal. It cannot have `#[transient]` fields, because each save rebuilds the children.
+///
+/// The following sections apply to all children, including plain `Model`s.
+///
+/// # Order
+///
+/// Without `order_column`, children are sorted by key, and text keys by their bytes. With it:
+///
+/// - Stored children exchange the numbers that they had: 10, 20 and 30 remain 10, 20 and 30.
+/// - A new child keeps its number if that fits. Otherwise it gets its predecessor's plus one, and its successors move
+///   only as far as necessary.
+/// - Removing a child leaves a gap. A child with `NULL` loads last.
+///
+/// # Saving
+///
+/// Hooks run only for the children that are written. `delete` first clears the root's nullable `belongs_to` to one of
+/// its children. No other relation is touched, although foreign keys may cascade. If a child moves from a removed
+/// parent to a new one, the old parent is deleted last, so the new one cannot reuse its unique values in the same save.
+/// A key that you assign can pass to another root if no table refers to the child's.
+///
+/// | Operation | Statements for each table |
+/// | --- | --- |
+/// | Load | One for every 1,000 parents |
+/// | Insert | One for the first row, then one for every 1,000 rows or about 1 MB |
+/// | Update, including a changed order | One for each row. A swap needs one more, which runs no hooks |
+/// | Delete | One for each row |
+///
+/// On MySQL and MariaDB, a `SELECT` follows each insert and update. If a save hook runs SQL, rows are inserted singly.
+///
+/// # Limits
+///
+/// These cause an `Invalid` error:
+///
+/// - Self-relations, and relations with `via` or `on_condition`.
+/// - A stored child whose foreign key was assigned another row than its parent.
+/// - A change to a referenced column of a parent that has children, or a new child while that column is null.
+/// - `None` or a default assigned to a `generated` column of a stored child, if that value is its placeholder.
+/// - A newly built model that would overwrite a `generated` column of a stored child with a default.
+/// - Duplicate keys, and several rows for an `Option`.
+/// - An order column that is part of the primary key or the foreign key.
+/// - Assigning stored children numbers that contradict their order in the `Vec`.
 ///
 /// # `#[child]` arguments
 ///

@@ -39,7 +39,7 @@ use super::{
 const EXIT_CODES: &str = "\
 Exit codes:
   0  Success
-  1  The command failed; any partial changes are reported
+  1  The command failed or a replay was stopped; any partial changes are reported
   2  Invalid arguments
   3  `doctor`, `verify`, `events check` or `schema check` found a problem
   4  Not confirmed; nothing was changed

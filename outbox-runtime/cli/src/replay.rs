@@ -87,7 +87,8 @@ pub(super) struct ReplayArgs {
     /// Show error messages that may quote redacted fields
     #[arg(long)]
     pub(super) reveal: bool,
-    /// Resume an interrupted replay from a point that it printed
+    /// Resume an interrupted replay from a point that it printed; repeat all options except the recipient and the
+    /// filters
     #[arg(long, value_name = "POINT")]
     #[arg(conflicts_with_all = ["aggregate_type", "sequences", "event_type", "from", "until", "dry_run"])]
     pub(super) resume: Option<String>,

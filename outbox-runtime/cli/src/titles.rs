@@ -1,6 +1,8 @@
 //! Titles for exported schemas, which code generators use as type names.
 //!
 //! A title is derived from the event type and the JSON path, so renaming a Rust type does not affect generated code.
+//! Version 2 of `order.placed` is `OrderPlacedV2`, its `address` is `OrderPlacedV2Address`, and an element of its
+//! `lines` is `OrderPlacedV2LinesItem`.
 
 use std::collections::BTreeSet;
 

@@ -55,6 +55,10 @@ const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
 /// For each database, it handles two requests at a time, and responds with status 503 if one takes more than 10 seconds.
 /// On PostgreSQL without a pooler, it opens up to two connections of its own, whose statements have the same timeout. A
 /// repair that has started finishes even if the browser disconnects.
+///
+/// It shows at most 100,000 characters of a payload, and accepts a form of at most 2 MiB. Charts cover at most 15
+/// minutes. Pages refresh themselves only with JavaScript, and not while you fill in a form. A repair fails and changes
+/// nothing if another one has changed its event or saga since the page was loaded.
 #[derive(Clone, derive_more::Debug)]
 pub struct Dashboard {
     databases: Arc<[Arc<Database>]>,

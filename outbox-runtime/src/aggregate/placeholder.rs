@@ -41,6 +41,17 @@ use super::untyped::integer;
 /// `false`, and `None` for an `Option<bool>`. This also applies to `i8`, `u8` and `u16`, unless the column is a key. A
 /// value such as `false` could also be data, so an insert fails if its column has a `DEFAULT` instead of being computed.
 ///
+/// - An insert fails with [`SaveError::Refused`](super::SaveError::Refused) if a column in `generated(…)` holds any
+///   other value. Only a key can be supplied. When you duplicate a row, reset its listed columns to placeholders.
+/// - If a newly built model replaces a stored child, its placeholders keep the stored values.
+/// - A computed column changes only during the save. Every closure of that save sees its final value, and likewise the
+///   final foreign key and order column of a child. Save between two changes if each event needs its own.
+/// - A placeholder does not sort like the value that replaces it.
+/// - An auto-increment or listed key cannot be 0, nil or empty.
+/// - For a key of type `i8`, `u8` or `u16`, a copy is detected only in the same save, and not inside text. An equal
+///   number in that save fails it too.
+/// - On MySQL and MariaDB, a placeholder in a composite key is an error.
+///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::prelude::*;

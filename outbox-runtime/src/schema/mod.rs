@@ -28,8 +28,8 @@
 //! - a projection raises its version, but has an option that prevents a rebuild in one transaction, and does not allow
 //!   an incomplete one.
 //!
-//! The first run only records the readers. The lock cannot detect an edited handler, or a new column in a table that is
-//! declared without its entity.
+//! The first run only records the readers. One test must pass all services of a lock directory. If two services have
+//! different readers with the same name, give each its own directory.
 //!
 //! ```no_run
 //! # mod my_service {}
@@ -52,6 +52,26 @@
 //! | `OUTBOX_LOCK_ACCEPT=product.added:name cargo test` | Accepts that this field stays visible, although another event redacts its name |
 //! | `OUTBOX_LOCK_ACCEPT=reader:billing cargo test` | Accepts the removal of the reader with this stored name, or a change to it |
 //! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that git revision are unchanged, except for accepted changes, and compares the readers with that revision |
+//!
+//! # Limits
+//!
+//! The lock compares schemas, and the `Debug` output of decoded samples. It cannot detect:
+//!
+//! - A change that affects no sample, such as a new meaning or length limit, or data that `Debug` hides. Add your own
+//!   samples with `#[schemars(example = …)]`.
+//! - A change to a `split` function or a `from` conversion in an event set, and the effects of `EventContext`.
+//! - That an upcaster reads the clock, if its result neither varies between reads nor is near the current time, as with
+//!   the current year. The lock fails once that value changes.
+//! - The order of a map whose values accept any JSON, if a crate in the build enables the `preserve_order` feature of
+//!   `serde_json`.
+//! - An edited handler or index document, or the columns of a table that a projection declares without an entity.
+//! - That a type which is new to the lock already has events, as when you declare a struct for another team's event.
+//! - Sensitive data in a field whose name no other event lists in `redact`.
+//! - Whether a respelled pattern is equivalent to the locked one. Compare them before you accept it.
+//! - That a `compatible` version has a new type of map key, or that an older reader would choose another variant of an
+//!   untagged enum. Do not declare such changes compatible.
+//!
+//! In a lock file, replace values that depend on the time zone with `_`, which matches anything.
 
 mod candidates;
 mod compatibility;

@@ -43,6 +43,7 @@ pub enum LocalTransportError {
 /// failure in one neither rejects the event for the others nor makes them apply it twice.
 ///
 /// Dropping the last clone closes the sources, which stops their consumers.
+/// An instance hands its events over to another only when its source is dropped.
 ///
 /// ```
 /// use outbox_runtime::testing::{LocalTransport, LocalTransportError};

@@ -88,6 +88,9 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 ///
 /// Seeds 4 to 99 are skipped unless an earlier run has used the feature that they vary.
 ///
+/// A reader that is behind an erasure receives the erased events, and an erasure by a handler enables seeds 7 to 99. In
+/// seeds 7, 8 and the odd ones from 101, a broker delivers the originals that it has already received.
+///
 /// Only undelivered events can change places, so call [`elapse`](crate::testing::TestService::elapse) between actions.
 /// Aggregates, shared sequences and default projections keep their order, except in an
 /// [unordered](crate::consumer::ConsumerBuilder::unordered) consumer.
@@ -133,6 +136,8 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 ///
 /// The exploration omits only readers that are paused, had a problem at the end of the last call, or are
 /// [unchecked](Exploration::unchecked). Any other reader that cannot be checked fails the test.
+/// The checks do not cover the rebuild of a projection that has no log, or of an unmanaged table that only triggers or
+/// functions write.
 ///
 /// # Errors
 ///

@@ -96,6 +96,9 @@ use crate::{
 /// publishes nothing to the broker, unless another service of the test does so. As in production, a service that
 /// publishes to a broker requires the `relay` feature.
 ///
+/// With `publish_to`, local consumers read the feed, and the broker has the events since the first `TestService` with
+/// that call. If a later one omits the call, its events wait for the next relay, as in production.
+///
 /// # Deployments
 ///
 /// To test a new release, start another `TestService` on the same database and stop using this one. It continues with
