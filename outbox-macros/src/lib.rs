@@ -362,11 +362,14 @@ pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
 /// | Operation | Statements for each table |
 /// | --- | --- |
 /// | Load | One for every 1,000 parents |
-/// | Insert | One for the first row, then one for every 1,000 rows or about 1 MB |
-/// | Update, including a changed order | One for each row. A swap needs one more, which runs no hooks |
-/// | Delete | One for each row |
+/// | Insert | One for the first row, then one for every 1,024 rows or about 1 MB |
+/// | Update or delete | One for each row. From nine rows on, one for the first and then one for every 512 |
 ///
-/// On MySQL and MariaDB, a `SELECT` follows each insert and update. If a save hook runs SQL, rows are inserted singly.
+/// On MySQL and MariaDB, a `SELECT` follows each insert and update. Under a unique index, rows that change places first
+/// move to unused positions, which runs no hooks.
+///
+/// Rows are written singly if their hooks run SQL. So are the updates and deletes of a table with a trigger or a policy,
+/// and those that a constraint rejects when they share a statement.
 ///
 /// # Limits
 ///
