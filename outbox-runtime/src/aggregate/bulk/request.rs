@@ -114,6 +114,12 @@ impl Request {
         !self.is_write() && matches!(self, Self::Rows(rows) if rows.items.iter().all(matches))
     }
 
+    pub(in crate::aggregate) fn skip_trigger_check(&mut self) {
+        if let Self::Rows(rows) = self {
+            rows.has_triggers = None;
+        }
+    }
+
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Rows(rows) => rows.items.len(),

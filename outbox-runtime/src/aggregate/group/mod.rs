@@ -1,8 +1,8 @@
 //! Lets concurrent calls of `save` and `modify` share a transaction.
 //!
 //! A call goes alone unless sharing pays. Otherwise it joins the *group* whose transaction is still beginning, or
-//! starts one. No call waits for company, so groups become large only when `BEGIN` is slow: when the processors are
-//! busy, the pool is empty or the row is locked.
+//! starts one. No call waits for company, so groups become large only when they begin late: when the processors are
+//! busy, the pool is empty, the row is locked, or two other groups are writing.
 //!
 //! Methods, hooks and closures run in the caller's task, so they see its task-local values. They use a
 //! [`Seat`](super::bulk::seat::Seat), whose requests the group's own task merges and executes. After any failure that

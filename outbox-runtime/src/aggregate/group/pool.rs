@@ -3,12 +3,15 @@
 use std::{
     collections::HashMap,
     ptr,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use sea_orm::{DatabaseConnection, DbBackend, sea_query::ValueTuple};
-use tokio::{sync::mpsc, time::Instant};
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::Instant,
+};
 
 use super::member::Member;
 use crate::{
@@ -96,6 +99,17 @@ pub(super) struct Load {
     /// Whether a table has a unique index, and until when the check of the tables holds.
     pub(super) checked: Option<(bool, Instant)>,
     pub(super) open: Vec<OpenGroup>,
+    pub(super) turns: Turns,
+}
+
+/// Lets two groups on different rows write at once, so that the database and the callers both have work. Any further
+/// group briefly waits and grows.
+pub(super) struct Turns(pub(super) Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(2)))
+    }
 }
 
 /// A group that may still accept calls.

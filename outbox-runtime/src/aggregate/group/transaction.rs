@@ -7,8 +7,9 @@ use std::{collections::HashSet, mem, sync::Arc, time::Duration};
 
 use sea_orm::{DbBackend, DbErr, sea_query::ValueTuple};
 use tokio::{
-    sync::mpsc,
-    time::{Instant, timeout},
+    sync::{Semaphore, mpsc},
+    task::yield_now,
+    time::{Instant, Interval, MissedTickBehavior, interval, timeout},
 };
 
 use super::{
@@ -20,7 +21,7 @@ use crate::{
         bulk::{
             connection::RowConnection,
             executor::{Executor, Mode, properties},
-            request::Outcome,
+            request::{Outcome, Request},
             seat::Posted,
         },
         children::relation::Table,
@@ -39,8 +40,12 @@ use crate::{
 const MAX_CALLS: usize = 64;
 /// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
 const PATIENCE: Duration = Duration::from_millis(50);
+/// The wait for a call is counted in ticks, so that a stall of the whole process uses only one.
+const PATIENCE_TICKS: u32 = 5;
+/// How often a group lets ready tasks run before it closes. Callers that another group has just released then join it.
+const YIELDS: usize = 3;
 /// How long a group on SQLite waits for the previous one, before it waits in the database like any other writer.
-const TURN_TIMEOUT: Duration = Duration::from_secs(1);
+const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A failed group pauses grouping for this multiple of the time that it has lost, which bounds the cost of failures.
 const PAUSE_FACTOR: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(5);
@@ -54,20 +59,23 @@ pub(super) fn join(pool: &Arc<GroupedPool>, table: &'static Table, mut member: M
         let now = Instant::now();
         // A group whose connection is dead must not keep collecting calls.
         load.open.retain(|group| !group.members.is_closed() && now < group.closes_at);
+        let mut waits_for_turn = row.is_none();
         for group in load.open.iter().filter(|group| group.row == row) {
             match group.members.try_send(member) {
                 Ok(()) => return None,
                 Err(refused) => member = refused.into_inner(),
             }
+            // Waiting would not make the groups any larger.
+            waits_for_turn = false;
         }
         let (members, receiver) = mpsc::channel(MAX_CALLS);
         let _ = members.try_send(member);
         load.open.push(OpenGroup { row: row.clone(), closes_at: now + PATIENCE, members });
-        Some(receiver)
+        Some((receiver, waits_for_turn.then(|| Arc::clone(&load.turns.0))))
     });
-    if let Some(arrivals) = started {
+    if let Some((arrivals, turns)) = started {
         let group = Group { pool: Arc::clone(pool), table, row, arrivals, closed_at: None, ready: Vec::new() };
-        crate::task::spawn(with_deadlines(group.run()));
+        crate::task::spawn(with_deadlines(group.run(turns)));
     }
 }
 
@@ -83,11 +91,15 @@ struct Group {
 }
 
 impl Group {
-    async fn run(mut self) {
+    async fn run(mut self, turns: Option<Arc<Semaphore>>) {
         let pool = Arc::clone(&self.pool);
         let db = &pool.db;
         let is_sqlite = db.get_database_backend() == DbBackend::Sqlite;
-        let _turn = if is_sqlite { timeout(TURN_TIMEOUT, pool.write_lock.lock()).await.ok() } else { None };
+        let _write_lock = if is_sqlite { timeout(WRITE_LOCK_TIMEOUT, pool.write_lock.lock()).await.ok() } else { None };
+        let turn = match turns {
+            Some(turns) => timeout(PATIENCE, turns.acquire_owned()).await.ok(),
+            None => None,
+        };
         let tx = match begin(db, default_options(db)).await {
             Ok(tx) => tx.in_session_schema(),
             // A second attempt would double the pool's timeout.
@@ -106,6 +118,8 @@ impl Group {
                 return self.record_rollback(&failure.into_joined_error(self.table.aggregate));
             }
         };
+        // A slow commit must not keep the next group waiting.
+        drop(turn);
         // From here on, a call must not repeat unless the database has reported a rollback.
         let senders: Vec<_> = self.ready.iter_mut().map(|verdict| verdict.0.take()).collect();
         let result = match tx.commit().await {
@@ -159,16 +173,23 @@ impl Group {
         let root = self.table.writer()?;
         let has_unique_index = self.check_tables(tx).await?;
         lock_shared_sequence(&tx, self.table.sequence_name).await?;
+        let mut ticks = interval(PATIENCE / PATIENCE_TICKS);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut waves = Waves {
             executor: Executor { tx, mode: Mode::Shared { has_unique_index } },
             root,
             latest: None,
+            lacks_triggers: false,
+            ticks,
             outgoing: Vec::new(),
         };
         if self.row.is_some() {
             // These calls would wait for each other's locks in any case.
             waves.executor.mode = Mode::Own;
             waves.latest = Some(RowConnection::new(tx, false).lock(root, self.row.clone(), Vec::new()).await?);
+        }
+        for _ in 0..YIELDS {
+            yield_now().await;
         }
         let mut waiting = self.close().await;
         while !waiting.is_empty() {
@@ -206,6 +227,9 @@ struct Waves<'a> {
     root: RowWriter<'static>,
     /// A locked root row, as the last statement has returned it. The next call on that row need not read it.
     latest: Option<UntypedRow>,
+    /// A write of a root has found no trigger. Its lock on the table keeps a migration from adding one.
+    lacks_triggers: bool,
+    ticks: Interval,
     /// The events and timers of each call that is ready.
     outgoing: Vec<Outgoing>,
 }
@@ -216,7 +240,7 @@ impl Waves<'_> {
         while !members.is_empty() {
             let mut requests = Vec::new();
             for mut member in mem::take(&mut members) {
-                match next_message(&mut member).await? {
+                match self.next_message(&mut member).await? {
                     Some(Message::Request(posted)) => {
                         member.has_written |= posted.request.is_write();
                         requests.push(posted);
@@ -238,15 +262,35 @@ impl Waves<'_> {
         Ok(())
     }
 
+    /// Returns `None` if the call has left.
+    async fn next_message(&mut self, member: &mut Member) -> Result<Option<Message>, DbErr> {
+        // The first tick may be overdue.
+        for _ in 0..=PATIENCE_TICKS {
+            tokio::select! {
+                biased;
+                message = member.messages.recv() => return Ok(message),
+                _ = self.ticks.tick() => {}
+            }
+        }
+        Err(abandoned("a call is too slow"))
+    }
+
     async fn answer(&mut self, posted: Vec<Posted>) -> Result<(), WriteError> {
-        let (requests, replies): (Vec<_>, Vec<_>) = posted.into_iter().map(|each| (each.request, each.reply)).unzip();
+        let (mut requests, replies): (Vec<_>, Vec<_>) =
+            posted.into_iter().map(|each| (each.request, each.reply)).unzip();
+        if self.lacks_triggers {
+            requests.iter_mut().for_each(Request::skip_trigger_check);
+        }
         let only = requests.first().filter(|request| requests.len() == 1 && request.is_single_row_of(self.root));
-        let is_root_row = only.is_some();
+        let is_write = only.map(Request::is_write);
         let outcomes = match self.latest.take().filter(|row| only.is_some_and(|request| request.only_reads(row))) {
             Some(row) => vec![vec![Outcome::Row { row, has_triggers: false }]],
             None => self.executor.run_all(requests).await?,
         };
-        if is_root_row && let Some(Outcome::Row { row, has_triggers: false }) = outcomes.iter().flatten().next() {
+        if let (Some(is_write), Some(Outcome::Row { row, has_triggers: false })) =
+            (is_write, outcomes.iter().flatten().next())
+        {
+            self.lacks_triggers |= is_write;
             self.latest = Some(row.clone());
         }
         for (reply, outcomes) in replies.into_iter().zip(outcomes) {
@@ -254,17 +298,6 @@ impl Waves<'_> {
         }
         Ok(())
     }
-}
-
-/// Returns `None` if the call has left. The wait has several steps, so that a stall of the whole process uses only one.
-async fn next_message(member: &mut Member) -> Result<Option<Message>, DbErr> {
-    const STEPS: u32 = 5;
-    for _ in 0..STEPS {
-        if let Ok(message) = timeout(PATIENCE / STEPS, member.messages.recv()).await {
-            return Ok(message);
-        }
-    }
-    Err(abandoned("a call is too slow"))
 }
 
 fn abandoned(reason: &str) -> DbErr {
