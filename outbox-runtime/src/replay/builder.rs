@@ -125,7 +125,7 @@ impl Replay {
     /// Runs the replay until it completes or fails.
     ///
     /// # Cancellation
-    /// On MariaDB, do not drop the future: use [`run_until`](Self::run_until).
+    /// On MySQL and MariaDB, do not drop the future: use [`run_until`](Self::run_until).
     ///
     /// # Errors
     /// After a [`ReplayError`], resume from the last point that [`on_progress`](Self::on_progress) received. If it

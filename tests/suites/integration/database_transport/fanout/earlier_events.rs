@@ -1,4 +1,4 @@
-//! The advice under "Earlier events" in the guide's chapter on scaling.
+//! The advice under "Earlier events" in the guide's chapter on changing brokers.
 
 use std::time::Duration;
 
