@@ -48,6 +48,9 @@ use crate::{
 
 const MAX_REPORTED_ERRORS: usize = 100;
 
+/// The number of outbox events that [`skip_all`] repairs in one transaction.
+const SKIP_PAGE: usize = 200;
+
 /// Returns up to `limit` parked events with IDs greater than `after`, ordered by ID. Reads no payloads.
 ///
 /// These are the quarantined events of the outbox or the parked events of a consumer. Events that are only blocked by
@@ -287,12 +290,14 @@ pub async fn retry_all(
 
 /// [Skips](Change::Skip) the events that [`count_parked`] or [`groups`] has counted for the same filter.
 ///
-/// Events that have failed or been repaired since the count are left out. Each event has its own transaction and audit
-/// entry, so cancelling this future keeps the earlier skips.
+/// Events that have failed or been repaired since the count are left out. Each event has its own audit entry. The
+/// outbox's events share a transaction in pages of 200, except for those that are locked, have changed or were repaired
+/// before. Those, and a consumer's events, have one each. Cancelling this future keeps the committed skips.
 ///
 /// # Errors
 /// Returns [`AdminError::Invalid`], [`AdminError::Changed`] or [`AdminError::Store`] before skipping any
-/// event. The report has all later errors. A database error ends the operation.
+/// event. The report has all later errors. A database error ends the operation. If a page fails to commit, the error is
+/// reported for its first event.
 #[doc(hidden)]
 pub async fn skip_all(
     db: &DatabaseConnection,
@@ -313,15 +318,29 @@ pub async fn skip_all(
     }
     let mut skipped = 0;
     let mut errors = Vec::new();
-    for (event_id, revision) in events {
-        match EventRepair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit).await {
-            Ok(()) => skipped += 1,
-            Err(error @ AdminError::Store(_)) => {
-                errors.push((event_id, error));
+    'pages: for page in events.chunks(SKIP_PAGE) {
+        let result = if target == Target::Outbox { outbox::skip_page(db, page, audit).await } else { Ok(Vec::new()) };
+        let done = match result {
+            Ok(done) => done,
+            Err(error) => {
+                errors.extend(page.first().map(|&(event_id, _)| (event_id, error)));
                 break;
             }
-            Err(error) if errors.len() < MAX_REPORTED_ERRORS => errors.push((event_id, error)),
-            Err(_) => {}
+        };
+        skipped += done.len() as u64;
+        for &(event_id, revision) in page {
+            if done.contains(&event_id) {
+                continue;
+            }
+            match EventRepair::new(target, event_id, Change::Skip).expect_revision(revision).apply(db, audit).await {
+                Ok(()) => skipped += 1,
+                Err(error @ AdminError::Store(_)) => {
+                    errors.push((event_id, error));
+                    break 'pages;
+                }
+                Err(error) if errors.len() < MAX_REPORTED_ERRORS => errors.push((event_id, error)),
+                Err(_) => {}
+            }
         }
     }
     Ok(SkipReport { skipped, not_skipped: counted.events - skipped, errors })

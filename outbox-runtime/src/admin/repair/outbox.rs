@@ -1,13 +1,13 @@
 //! Repairs of events that a relay could not publish.
 
 use sea_orm::DatabaseConnection;
-use serde_json::json;
+use uuid::Uuid;
 
 use super::types::{Audit, Change, Request};
 use crate::{
     admin::error::AdminError,
     notify::signal,
-    store::outbox::repair::{self, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+    store::outbox::repair::{self, Repair, RepairTransaction, SKIP_MARKER_VERSION, SkipTransaction},
 };
 
 pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change: &Change) -> Result<(), AdminError> {
@@ -21,7 +21,7 @@ pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change:
         }
         Change::Skip => {
             let (name, version) = tx.original().unwrap_or_default();
-            let payload = &json!({ "event_type": name, "schema_version": version, "reason": reason });
+            let payload = &repair::skip_marker(name, version, reason);
             let schema_version = SKIP_MARKER_VERSION;
             tx.commit(&Repair { event_id, kind: "skip", payload, schema_version, actor, reason }).await?;
         }
@@ -30,6 +30,19 @@ pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change:
     }
     signal::repaired();
     Ok(())
+}
+
+/// Skips in one transaction those of `events` that need no individual repair, and returns their IDs.
+pub(super) async fn skip_page(
+    db: &DatabaseConnection,
+    events: &[(Uuid, i64)],
+    audit: Audit<'_>,
+) -> Result<Vec<Uuid>, AdminError> {
+    // A failure before the commit changes nothing. Individual repairs then avoid it, or attribute it to its event.
+    let Ok(tx) = SkipTransaction::begin(db, events, [audit.actor, audit.reason]).await else { return Ok(Vec::new()) };
+    let skipped = tx.commit().await?;
+    signal::repaired();
+    Ok(skipped)
 }
 
 /// Locks the event's hold and checks that the event's state allows `change`.

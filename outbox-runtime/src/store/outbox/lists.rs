@@ -86,9 +86,20 @@ impl List {
 
     /// Returns the number of affected rows.
     pub(super) async fn execute(&self, tx: &impl ConnectionTrait, sql: &str) -> Result<u64, DbErr> {
+        self.execute_with(tx, sql, &[]).await
+    }
+
+    /// Like [`execute`](Self::execute), and binds `values` from `$2` on.
+    pub(super) async fn execute_with(
+        &self,
+        tx: &impl ConnectionTrait,
+        sql: &str,
+        values: &[Value],
+    ) -> Result<u64, DbErr> {
         let mut affected = 0;
         for page in &self.pages {
-            affected += tx.execute_raw(self.dialect.statement(sql, [page.clone()])).await?.rows_affected();
+            let statement = self.dialect.statement(sql, std::iter::once(page).chain(values).cloned());
+            affected += tx.execute_raw(statement).await?.rows_affected();
         }
         Ok(affected)
     }

@@ -6,6 +6,7 @@ use outbox_runtime::{
         AdminError,
         repair::{self, Audit, EventRepair, RepairFilter, Replacement, Target},
     },
+    event::TENANT_HEADER,
     transport::PublishError,
 };
 use outbox_test_support::{
@@ -15,10 +16,11 @@ use outbox_test_support::{
         order::{OrderPlaced, OrderRaised},
     },
     publisher::{Failing, Recorder},
-    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
     replace_json,
     retention::{SHORTEST, relay_with_retention},
 };
+use sea_orm::ConnectionTrait as _;
 use serde_json::json;
 use uuid::Uuid;
 
@@ -268,4 +270,71 @@ async fn repair_does_not_affect_another_database(db_a: TestDb) {
     for relay in relays {
         relay.stop().await.unwrap();
     }
+}
+
+/// Runs `sql` on another connection and waits for it, for use in a synchronous callback.
+fn run_blocking(url: &str, sql: &str) {
+    let run = || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let other = sea_orm::Database::connect(url).await.unwrap();
+            other.execute_unprepared(sql).await.unwrap();
+            other.close().await.unwrap();
+        });
+    };
+    std::thread::scope(|scope| scope.spawn(run).join().unwrap());
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn skip_all_writes_pages_and_leaves_out_a_changed_event(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    save_orders(&db, 300, 1).await;
+    db.run(&format!("UPDATE outbox_events SET headers = '{}'", json!({ TENANT_HEADER: "acme" }))).await;
+    hold_for_an_hour(&db, "true").await;
+    db.run("UPDATE outbox_holds SET state = 'quarantined', retry_at = NULL, attempt_count = 3").await;
+    let filter = RepairFilter::default();
+    let counted = repair::count_parked(&db.conn, Target::Outbox, &filter).await.unwrap();
+    let changed = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[5].event_id;
+
+    let mut pool = db.connect_with(3).await;
+    let (sender, statements) = std::sync::mpsc::channel();
+    let (url, once) = (db.url.clone(), std::sync::Once::new());
+    let other_repair = format!(
+        "INSERT INTO outbox_audit (audit_id, event_id, kind, actor, reason) \
+         VALUES ('{changed}', '{changed}', 'retry', 'bob', 'again')"
+    );
+    pool.set_metric_callback(move |info| {
+        // The first such statement has read the expected revisions.
+        if info.statement.sql.contains("AS revision") {
+            once.call_once(|| run_blocking(&url, &other_repair));
+        }
+        drop(sender.send(info.statement.sql.clone()));
+    });
+    let report = repair::skip_all(&pool, Target::Outbox, &filter, counted, AUDIT).await.unwrap();
+    assert_eq!((report.skipped, report.not_skipped), (299, 1));
+    assert!(matches!(&*report.errors, [(id, AdminError::Changed(_))] if *id == changed), "{report:?}");
+    let statements: Vec<_> = statements.try_iter().collect();
+    assert!(statements.len() <= 30, "{statements:#?}");
+
+    assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (299, 300));
+    let complete = format!(
+        "SELECT count(DISTINCT e.event_id) FROM outbox_events e \
+         JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id \
+         JOIN outbox_repairs r ON r.event_id = e.event_id JOIN outbox_audit a ON a.event_id = e.event_id \
+         WHERE h.state = 'retrying' AND h.attempt_count = 0 AND h.retry_at IS NOT NULL \
+           AND r.kind = 'skip' AND r.schema_version = 1 AND r.actor = 'ada' AND r.reason = '{reason}' \
+           AND a.kind = 'skip' AND a.actor = 'ada' AND a.reason = '{reason}' AND a.tenant = 'acme' \
+           AND a.aggregate_type = 'order' AND a.aggregate_id = e.aggregate_id \
+           AND a.event_type = 'order.placed' AND a.aggregate_sequence = 1",
+        reason = AUDIT.reason
+    );
+    assert_eq!(db.count(&complete).await, 299);
+    let marker = json!({ "event_type": "order.placed", "schema_version": 1, "reason": AUDIT.reason });
+    for payload in db.texts("SELECT CAST(payload AS text) FROM outbox_repairs").await {
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&payload).unwrap(), marker);
+    }
+    let untouched = format!(
+        "SELECT count(*) FROM outbox_holds \
+         WHERE event_id = '{changed}' AND state = 'quarantined' AND attempt_count = 3 AND retry_at IS NULL"
+    );
+    assert_eq!(db.count(&untouched).await, 1);
 }
