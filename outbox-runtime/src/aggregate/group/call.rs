@@ -1,6 +1,6 @@
 //! The part of a grouped call that runs in the caller's task.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{DbBackend, DbErr, sea_query::ValueTuple};
@@ -22,6 +22,8 @@ use crate::{
     event::TENANT_HEADER,
     telemetry::propagation::read_scope,
 };
+
+const DETACHED_CALLS: u64 = 100;
 
 /// A call on a pool with grouped writes, which counts as in progress until it is dropped.
 pub(in crate::aggregate) struct Call {
@@ -101,10 +103,16 @@ impl Call {
         }
     }
 
-    /// Runs `work` in its own transaction. Its connection is acquired as for a group, so that a pool callback which
-    /// depends on the caller's task misbehaves in the first test, and not only under load.
+    /// Runs `work` in its own transaction.
+    ///
+    /// The first such calls acquire their connections as a group does, so that a pool callback which depends on the
+    /// caller's task misbehaves in the first test, and not only under load. Later calls save those two task switches.
     pub(in crate::aggregate) async fn alone<T>(self, work: BoxFuture<'_, T>) -> T {
-        detach_acquire(&self.pool.db, work).await
+        if self.pool.lone_calls.fetch_add(1, Ordering::Relaxed) < DETACHED_CALLS {
+            detach_acquire(&self.pool.db, work).await
+        } else {
+            work.await
+        }
     }
 }
 

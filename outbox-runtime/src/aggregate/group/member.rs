@@ -1,6 +1,8 @@
 //! The channels between a call and the task of its group.
 
-use sea_orm::sea_query::ValueTuple;
+use std::time::Duration;
+
+use sea_orm::{DbErr, sea_query::ValueTuple};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -10,6 +12,9 @@ use crate::{
     },
     db::TxError,
 };
+
+/// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
+pub(super) const PATIENCE: Duration = Duration::from_millis(50);
 
 /// A call, as its group sees it.
 pub(super) struct Member {
@@ -46,4 +51,9 @@ impl Drop for VerdictSender {
             let _ = sender.send(Ok(None));
         }
     }
+}
+
+/// Returns the error with which a group rolls back, although no statement has failed.
+pub(super) fn abandoned(reason: &str) -> DbErr {
+    DbErr::Custom(reason.to_owned())
 }

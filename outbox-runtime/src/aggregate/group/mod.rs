@@ -12,6 +12,7 @@ mod call;
 mod member;
 mod pool;
 mod transaction;
+mod waves;
 
 pub(super) use call::Call;
 pub use pool::group_writes;

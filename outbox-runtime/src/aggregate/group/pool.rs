@@ -3,7 +3,7 @@
 use std::{
     collections::HashMap,
     ptr,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -42,8 +42,9 @@ const MANY_CALLS_ON_ROW: usize = 2;
 ///
 /// The application must allow for three differences:
 ///
-/// - The pool's callbacks, such as `before_acquire`, run outside the caller's task, even for a call that goes alone.
-///   They cannot read its task-local values, and neither can the code that decodes a column.
+/// - The pool's callbacks, such as `before_acquire`, must not read the caller's task-local values, and neither must the
+///   code that decodes a column. So that a test shows this, the first 100 calls that go alone also run those callbacks
+///   in another task.
 /// - A group is rolled back if one of its calls fails after a write, is cancelled, or delays it for 50 ms. Each call
 ///   then runs again alone, so a hook, an `emit_with` closure or the method of a `modify` can run twice.
 /// - On PostgreSQL, the calls of a group see the same `now()`.
@@ -66,7 +67,12 @@ const MANY_CALLS_ON_ROW: usize = 2;
 #[allow(clippy::unused_async, reason = "needs a runtime")]
 pub async fn group_writes(db: &DatabaseConnection) {
     let Some(closed) = pool::closed(db).filter(|_| db.get_database_backend() != DbBackend::MySql) else { return };
-    let new = || GroupedPool { db: db.clone(), write_lock: tokio::sync::Mutex::default(), loads: Mutex::default() };
+    let new = || GroupedPool {
+        db: db.clone(),
+        write_lock: tokio::sync::Mutex::default(),
+        lone_calls: AtomicU64::new(0),
+        loads: Mutex::default(),
+    };
     let grouped = share_part(db, new);
     crate::task::spawn(async move {
         closed.await;
@@ -79,6 +85,7 @@ pub(super) struct GroupedPool {
     pub(super) db: DatabaseConnection,
     /// Orders the groups on SQLite, which would otherwise poll for the lock.
     pub(super) write_lock: tokio::sync::Mutex<()>,
+    pub(super) lone_calls: AtomicU64,
     /// By the address of the aggregate's table.
     loads: Mutex<HashMap<usize, Load>>,
 }

@@ -1,35 +1,29 @@
 //! Runs the transaction of a group, in its own task because any caller can be cancelled.
-//!
-//! The calls are served in *waves*, each with at most one call per row. A later call on a row therefore sees the
-//! complete save of the earlier one, and constraints see every state. The events of all waves are appended at the end.
 
-use std::{collections::HashSet, mem, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use sea_orm::{DbBackend, DbErr, sea_query::ValueTuple};
 use tokio::{
     sync::{Semaphore, mpsc},
     task::yield_now,
-    time::{Instant, Interval, MissedTickBehavior, interval, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
-    member::{Member, Message, VerdictSender},
+    member::{Member, PATIENCE, VerdictSender, abandoned},
     pool::{GroupedPool, OpenGroup, Route},
+    waves::Waves,
 };
 use crate::{
     aggregate::{
         bulk::{
             connection::RowConnection,
             executor::{Executor, Mode, properties},
-            request::{Outcome, Request},
-            seat::Posted,
         },
         children::relation::Table,
         error::{SaveError, WriteError},
         outgoing::{self, Outgoing, Receipt},
-        row::RowWriter,
         save_transaction::SaveFailure,
-        untyped::UntypedRow,
     },
     db::{ConnectionRef, TxError, begin, default_options, logged_error, with_deadlines},
     fault::{FaultPoint, reach},
@@ -38,10 +32,6 @@ use crate::{
 };
 
 const MAX_CALLS: usize = 64;
-/// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// The wait for a call is counted in ticks, so that a stall of the whole process uses only one.
-const PATIENCE_TICKS: u32 = 5;
 /// How often a group lets ready tasks run before it closes. Callers that another group has just released then join it.
 const YIELDS: usize = 3;
 /// How long a group on SQLite waits for the previous one, before it waits in the database like any other writer.
@@ -173,32 +163,17 @@ impl Group {
         let root = self.table.writer()?;
         let has_unique_index = self.check_tables(tx).await?;
         lock_shared_sequence(&tx, self.table.sequence_name).await?;
-        let mut ticks = interval(PATIENCE / PATIENCE_TICKS);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut waves = Waves {
-            executor: Executor { tx, mode: Mode::Shared { has_unique_index } },
-            root,
-            latest: None,
-            lacks_triggers: false,
-            ticks,
-            outgoing: Vec::new(),
-        };
+        let (mut mode, mut locked) = (Mode::Shared { has_unique_index }, None);
         if self.row.is_some() {
             // These calls would wait for each other's locks in any case.
-            waves.executor.mode = Mode::Own;
-            waves.latest = Some(RowConnection::new(tx, false).lock(root, self.row.clone(), Vec::new()).await?);
+            mode = Mode::Own;
+            locked = Some(RowConnection::new(tx, false).lock(root, self.row.clone(), Vec::new()).await?);
         }
         for _ in 0..YIELDS {
             yield_now().await;
         }
-        let mut waiting = self.close().await;
-        while !waiting.is_empty() {
-            let mut rows = HashSet::new();
-            let is_next = |member: &mut Member| member.row.clone().is_none_or(|row| rows.insert(row));
-            let wave = waiting.extract_if(.., is_next).filter(|member| !member.verdict.is_cancelled()).collect();
-            waves.serve(wave, &mut self.ready).await?;
-        }
-        Ok(waves.outgoing)
+        let members = self.close().await;
+        Waves::new(self.table, Executor { tx, mode }, locked).serve(members, &mut self.ready).await
     }
 
     /// Fails if the end of the transaction could affect the rows. Returns whether a table has a unique index.
@@ -220,86 +195,4 @@ impl Group {
         self.pool.with_load(self.table, |load| load.checked = Some((has_unique_index, until)));
         Ok(has_unique_index)
     }
-}
-
-struct Waves<'a> {
-    executor: Executor<'a>,
-    root: RowWriter<'static>,
-    /// A locked root row, as the last statement has returned it. The next call on that row need not read it.
-    latest: Option<UntypedRow>,
-    /// A write of a root has found no trigger. Its lock on the table keeps a migration from adding one.
-    lacks_triggers: bool,
-    ticks: Interval,
-    /// The events and timers of each call that is ready.
-    outgoing: Vec<Outgoing>,
-}
-
-impl Waves<'_> {
-    /// Answers the requests of calls on different rows, until each of them is `ready` or has left.
-    async fn serve(&mut self, mut members: Vec<Member>, ready: &mut Vec<VerdictSender>) -> Result<(), WriteError> {
-        while !members.is_empty() {
-            let mut requests = Vec::new();
-            for mut member in mem::take(&mut members) {
-                match self.next_message(&mut member).await? {
-                    Some(Message::Request(posted)) => {
-                        member.has_written |= posted.request.is_write();
-                        requests.push(posted);
-                        members.push(member);
-                    }
-                    Some(Message::Commit(outgoing)) => {
-                        self.outgoing.push(outgoing);
-                        ready.push(member.verdict);
-                    }
-                    None if !member.has_written => {}
-                    // A row must not commit without its events.
-                    None => return Err(abandoned("a call has failed after a write").into()),
-                }
-            }
-            if !requests.is_empty() {
-                self.answer(requests).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns `None` if the call has left.
-    async fn next_message(&mut self, member: &mut Member) -> Result<Option<Message>, DbErr> {
-        // The first tick may be overdue.
-        for _ in 0..=PATIENCE_TICKS {
-            tokio::select! {
-                biased;
-                message = member.messages.recv() => return Ok(message),
-                _ = self.ticks.tick() => {}
-            }
-        }
-        Err(abandoned("a call is too slow"))
-    }
-
-    async fn answer(&mut self, posted: Vec<Posted>) -> Result<(), WriteError> {
-        let (mut requests, replies): (Vec<_>, Vec<_>) =
-            posted.into_iter().map(|each| (each.request, each.reply)).unzip();
-        if self.lacks_triggers {
-            requests.iter_mut().for_each(Request::skip_trigger_check);
-        }
-        let only = requests.first().filter(|request| requests.len() == 1 && request.is_single_row_of(self.root));
-        let is_write = only.map(Request::is_write);
-        let outcomes = match self.latest.take().filter(|row| only.is_some_and(|request| request.only_reads(row))) {
-            Some(row) => vec![vec![Outcome::Row { row, has_triggers: false }]],
-            None => self.executor.run_all(requests).await?,
-        };
-        if let (Some(is_write), Some(Outcome::Row { row, has_triggers: false })) =
-            (is_write, outcomes.iter().flatten().next())
-        {
-            self.lacks_triggers |= is_write;
-            self.latest = Some(row.clone());
-        }
-        for (reply, outcomes) in replies.into_iter().zip(outcomes) {
-            let _ = reply.send(outcomes);
-        }
-        Ok(())
-    }
-}
-
-fn abandoned(reason: &str) -> DbErr {
-    DbErr::Custom(reason.to_owned())
 }
