@@ -163,7 +163,7 @@ define_metrics! {
     FINDING: Gauge("outbox_finding", ["database", "finding", "name", "severity", "delay"]),
         "1 while `outbox doctor` finds a condition that needs an operator if it lasts, otherwise 0.";
 
-    /// Includes parked events. More than 20,000 events are estimated, except on SQLite. With a relay beside the feed,
+    /// Includes parked events. More than 20,000 events are estimated, except on SQLite. With both a relay and the feed,
     /// this is the relay's backlog.
     PENDING: Gauge("outbox_pending_events", ["database"]),
         "Events that are committed but not yet published.";

@@ -63,7 +63,7 @@ pub(in crate::aggregate) fn write_all<'a>(
     Batch::new(writer, action, rows).write_all(changes)
 }
 
-/// What is known about the hooks that follow a write.
+/// Whether the hooks that follow a write send SQL.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LaterHooks {
     Unknown,

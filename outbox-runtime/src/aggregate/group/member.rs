@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
-pub(super) const PATIENCE: Duration = Duration::from_millis(50);
+pub(super) const MAX_WAIT: Duration = Duration::from_millis(50);
 
 /// A call, as its group sees it.
 pub(super) struct Member {

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{
-    member::{Member, PATIENCE, VerdictSender, abandoned},
+    member::{MAX_WAIT, Member, VerdictSender, abandoned},
     pool::{GroupedPool, OpenGroup, Route},
     waves::Waves,
 };
@@ -60,7 +60,7 @@ pub(super) fn join(pool: &Arc<GroupedPool>, table: &'static Table, mut member: M
         }
         let (members, receiver) = mpsc::channel(MAX_CALLS);
         let _ = members.try_send(member);
-        load.open.push(OpenGroup { row: row.clone(), closes_at: now + PATIENCE, members });
+        load.open.push(OpenGroup { row: row.clone(), closes_at: now + MAX_WAIT, members });
         Some((receiver, waits_for_turn.then(|| Arc::clone(&load.turns.0))))
     });
     if let Some((arrivals, turns)) = started {
@@ -87,7 +87,7 @@ impl Group {
         let is_sqlite = db.get_database_backend() == DbBackend::Sqlite;
         let _write_lock = if is_sqlite { timeout(WRITE_LOCK_TIMEOUT, pool.write_lock.lock()).await.ok() } else { None };
         let turn = match turns {
-            Some(turns) => timeout(PATIENCE, turns.acquire_owned()).await.ok(),
+            Some(turns) => timeout(MAX_WAIT, turns.acquire_owned()).await.ok(),
             None => None,
         };
         let tx = match begin(db, default_options(db)).await {
@@ -133,7 +133,7 @@ impl Group {
 
     fn record_rollback(&self, error: &(dyn std::error::Error + 'static)) {
         tracing::debug!(aggregate = self.table.aggregate, error = logged_error(error), "shared transaction failed");
-        let lost = self.closed_at.map_or(PATIENCE, |closed_at| closed_at.elapsed());
+        let lost = self.closed_at.map_or(MAX_WAIT, |closed_at| closed_at.elapsed());
         self.pool.with_load(self.table, |load| load.pause((lost * PAUSE_FACTOR).min(MAX_PAUSE)));
     }
 

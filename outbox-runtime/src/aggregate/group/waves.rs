@@ -8,7 +8,7 @@ use std::{collections::HashSet, mem};
 use sea_orm::DbErr;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::member::{Member, Message, PATIENCE, VerdictSender, abandoned};
+use super::member::{MAX_WAIT, Member, Message, VerdictSender, abandoned};
 use crate::aggregate::{
     bulk::{
         executor::Executor,
@@ -38,7 +38,7 @@ pub(super) struct Waves<'a> {
 
 impl<'a> Waves<'a> {
     pub(super) fn new(table: &'static Table, executor: Executor<'a>, locked: Option<UntypedRow>) -> Self {
-        let mut ticks = interval(PATIENCE / TICKS);
+        let mut ticks = interval(MAX_WAIT / TICKS);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { table, executor, latest: locked, lacks_triggers: false, ticks, served: Vec::new() }
     }

@@ -152,7 +152,7 @@ pub(super) fn audit_entry(dialect: Dialect, event_id: Uuid, [kind, actor, reason
         .value("reason", reason)
 }
 
-/// What a repair needs from an event's row in the log.
+/// The columns of a logged event that a repair needs.
 #[derive(FromRow)]
 struct LoggedEvent {
     event_id: Uuid,

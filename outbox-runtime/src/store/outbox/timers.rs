@@ -231,7 +231,7 @@ pub(crate) async fn apply_all(tx: &impl ConnectionTrait, changes: &[(Owner, Time
 }
 
 /// Applies `steps` to the `stored` timers in memory. Returns whether each has deleted a timer, and the new timers that
-/// remain. Those keep their order, because timers with the same due time fire in the order of their IDs.
+/// remain. These timers keep their order, because timers with the same due time fire in the order of their IDs.
 fn simulate<'a>(steps: &[Step<'a>], stored: &[(Place<'a>, String)]) -> (Vec<bool>, Vec<Scheduled<'a>>) {
     // A new timer has the number of its step.
     let mut timers = BTreeMap::<Place<'a>, BTreeMap<&str, Option<usize>>>::new();

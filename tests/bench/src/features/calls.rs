@@ -134,7 +134,8 @@ pub(super) async fn retry_all(db: &DatabaseConnection) -> Result<()> {
 pub(super) async fn skip_all(db: &DatabaseConnection) -> Result<()> {
     let filter = RepairFilter::default();
     let counted = repair::count_parked(db, Target::Outbox, &filter).await?;
-    repair::skip_all(db, Target::Outbox, &filter, counted, audit()).await?;
+    let report = repair::skip_all(db, Target::Outbox, &filter, counted, audit()).await?;
+    anyhow::ensure!(report.not_skipped == 0, "{} events were not skipped", report.not_skipped);
     Ok(())
 }
 

@@ -83,13 +83,13 @@ async fn compare(feature: &Feature, arguments: &FeaturesArguments) -> Result<()>
 /// Runs one side on a new input, checks the rows that it leaves, and returns its duration in milliseconds.
 async fn measure(
     feature: &Feature,
-    side: Side,
+    variant: Side,
     database: &BenchDatabase,
     size: u32,
     outbox: Option<&Path>,
 ) -> Result<f64> {
     Box::pin(feature.input.fill(database, size)).await?;
-    let work = if side == Side::Ours { feature.ours } else { feature.by_hand };
+    let work = if variant == Side::Ours { feature.ours } else { feature.by_hand };
     let started = Instant::now();
     match work {
         Work::Rust(call) => call(&database.conn, size).await?,

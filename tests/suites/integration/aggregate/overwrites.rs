@@ -5,7 +5,7 @@ use outbox_runtime::{
     prelude::*,
 };
 use outbox_test_support::{
-    Kind, TestDb,
+    TestDb,
     fixtures::{self, tally::Tally},
 };
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};

@@ -22,7 +22,7 @@ async fn batches_record_the_stored_old_value_of_each_row(db: TestDb) {
     pages.iter_mut().for_each(|page| page.title = format!("b{}", page.id));
     save_all(&mut pages, &pool).await.unwrap();
     let method = |page: &mut Page| page.title = page.title.replace("b12", "c12").replace("b17", "c17");
-    Page::modify_each(&pool, page::Entity::find(), method).await.unwrap();
+    assert_eq!(Page::modify_each(&pool, page::Entity::find(), method).await.unwrap().rejected, 0);
 
     let mut expected = Vec::new();
     for id in KEYS {
