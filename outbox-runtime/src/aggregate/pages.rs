@@ -83,15 +83,16 @@ fn write_page<'a>(
         }
         let plans: Vec<_> = page.iter().map(|change| change.plans.clone()).collect();
         let savepoint = Savepoint::create(tx).await?;
-        match interleave(page, Executor { tx, mode }).await {
-            Ok(Some(stored)) => return Ok(savepoint.release().await.map(|()| stored)?),
+        let stored = match interleave(page, Executor { tx, mode }).await {
+            Ok(Some(stored)) => savepoint.release().await.map(|()| stored)?,
             Err(WriteError::Db(error)) if !is_invalid_data(&error) => return Err(error.into()),
-            _ => savepoint.roll_back().await?,
-        }
-        for (change, plans) in page.iter_mut().zip(plans) {
+            _ => savepoint.roll_back().await.map(|()| Vec::new())?,
+        };
+        // A save changes its plans even before it writes.
+        for (change, plans) in page.iter_mut().zip(plans).skip(stored.len()) {
             change.plans = plans;
         }
-        Ok(Vec::new())
+        Ok(stored)
     })
 }
 

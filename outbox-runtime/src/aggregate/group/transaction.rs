@@ -64,8 +64,12 @@ pub(super) fn join(pool: &Arc<GroupedPool>, table: &'static Table, mut member: M
         Some((receiver, waits_for_turn.then(|| Arc::clone(&load.turns.0))))
     });
     if let Some((arrivals, turns)) = started {
-        let group = Group { pool: Arc::clone(pool), table, row, arrivals, closed_at: None, ready: Vec::new() };
-        crate::task::spawn(with_deadlines(group.run(turns)));
+        let mut group = Group { pool: Arc::clone(pool), table, row, arrivals, closed_at: None, ready: Vec::new() };
+        crate::task::spawn(with_deadlines(async move {
+            group.run(turns).await;
+            // Dropping an open channel could strand a call that is just joining.
+            group.close().await;
+        }));
     }
 }
 
@@ -81,7 +85,7 @@ struct Group {
 }
 
 impl Group {
-    async fn run(mut self, turns: Option<Arc<Semaphore>>) {
+    async fn run(&mut self, turns: Option<Arc<Semaphore>>) {
         let pool = Arc::clone(&self.pool);
         let db = &pool.db;
         let is_sqlite = db.get_database_backend() == DbBackend::Sqlite;
