@@ -17,6 +17,7 @@ fn kinds(statements: &[String]) -> Vec<String> {
     let kind = |sql: &String| {
         let sql = sql.split_whitespace().collect::<Vec<_>>();
         match sql.as_slice() {
+            ["WITH", "RECURSIVE", ..] => "catalogue".to_owned(),
             ["WITH", ..] => "append".to_owned(),
             ["INSERT", "INTO", table, ..] => format!("insert {}", table.trim_matches('"')),
             ["UPDATE", table, ..] => format!("update {}", table.trim_matches('"')),

@@ -32,7 +32,9 @@ async fn batches_record_the_stored_old_value_of_each_row(db: TestDb) {
         expected.extend(matches!(id / 10, 12 | 17).then(|| updated("title", &second, &third)));
     }
     assert_eq!(trail(&db).await, expected);
-    assert!(statements.try_iter().count() < 100);
+    // MySQL reads the children of one stored root at a time, because a list of parents could make it scan the table.
+    let count = statements.try_iter().filter(|sent| !sent.sql.ends_with("LOCK IN SHARE MODE")).count();
+    assert!(count < 100, "{count}");
 }
 
 /// Repeats `burst`, which returns its number of calls, until they share a transaction. A group can time out on a
