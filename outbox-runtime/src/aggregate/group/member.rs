@@ -15,6 +15,8 @@ use crate::{
 
 /// How long a group accepts calls, and how long it waits for one. Its statements have the same limit for locks.
 pub(super) const MAX_WAIT: Duration = Duration::from_millis(50);
+/// How long a group waits for a call if its calls would also wait for each other alone, as on one row or on SQLite.
+pub(super) const MAX_SERIAL_WAIT: Duration = Duration::from_millis(500);
 
 /// A call, as its group sees it.
 pub(super) struct Member {

@@ -45,8 +45,9 @@ const MANY_CALLS_ON_ROW: usize = 2;
 /// - The pool's callbacks, such as `before_acquire`, must not read the caller's task-local values, and neither must the
 ///   code that decodes a column. So that a test shows this, the first 100 calls that go alone also run those callbacks
 ///   in another task.
-/// - A group is rolled back if one of its calls fails after a write, is cancelled, or delays it for 50 ms. Each call
-///   then runs again alone, so a hook, an `emit_with` closure or the method of a `modify` can run twice.
+/// - A group is rolled back if one of its calls fails after a write, is cancelled, or delays it for 50 ms. The
+///   limit is 500 ms on SQLite and for calls on one row. Each call then runs again alone, so a hook, an `emit_with`
+///   closure or the method of a `modify` can run twice.
 /// - On PostgreSQL, the calls of a group see the same `now()`.
 ///
 /// The pool stays open until it is closed, or until the Tokio runtime that awaits this function shuts down.

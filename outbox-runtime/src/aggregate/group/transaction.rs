@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use super::{
-    member::{MAX_WAIT, Member, VerdictSender, abandoned},
+    member::{MAX_SERIAL_WAIT, MAX_WAIT, Member, VerdictSender, abandoned},
     pool::{GroupedPool, OpenGroup, Route},
     waves::Waves,
 };
@@ -38,7 +38,7 @@ const YIELDS: usize = 3;
 const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A failed group pauses grouping for this multiple of the time that it has lost, which bounds the cost of failures.
 const PAUSE_FACTOR: u32 = 20;
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(10);
 /// How long it takes to notice a change of the tables or the hooks.
 pub(super) const RECHECK_AFTER: Duration = Duration::from_mins(1);
 
@@ -177,7 +177,9 @@ impl Group {
             yield_now().await;
         }
         let members = self.close().await;
-        Waves::new(self.table, Executor { tx, mode }, locked).serve(members, &mut self.ready).await
+        let is_serial = self.row.is_some() || self.pool.db.get_database_backend() == DbBackend::Sqlite;
+        let max_wait = if is_serial { MAX_SERIAL_WAIT } else { MAX_WAIT };
+        Waves::new(self.table, Executor { tx, mode }, locked, max_wait).serve(members, &mut self.ready).await
     }
 
     /// Fails if the end of the transaction could affect the rows. Returns whether a table has a unique index.

@@ -3,12 +3,12 @@
 //! The calls are served in *waves*, each with at most one call per row. A later call on a row therefore sees all writes
 //! of the earlier one, and constraints see every state.
 
-use std::{collections::HashSet, mem};
+use std::{collections::HashSet, mem, time::Duration};
 
 use sea_orm::DbErr;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
-use super::member::{MAX_WAIT, Member, Message, VerdictSender, abandoned};
+use super::member::{Member, Message, VerdictSender, abandoned};
 use crate::aggregate::{
     bulk::{
         executor::Executor,
@@ -37,8 +37,13 @@ pub(super) struct Waves<'a> {
 }
 
 impl<'a> Waves<'a> {
-    pub(super) fn new(table: &'static Table, executor: Executor<'a>, locked: Option<UntypedRow>) -> Self {
-        let mut ticks = interval(MAX_WAIT / TICKS);
+    pub(super) fn new(
+        table: &'static Table,
+        executor: Executor<'a>,
+        locked: Option<UntypedRow>,
+        max_wait: Duration,
+    ) -> Self {
+        let mut ticks = interval(max_wait / TICKS);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { table, executor, latest: locked, lacks_triggers: false, ticks, served: Vec::new() }
     }
