@@ -7,6 +7,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use futures_util::future::BoxFuture;
+use sea_orm::DatabaseConnection;
 use tokio::time::timeout;
 
 use crate::{
@@ -120,7 +121,17 @@ async fn is_old(
     {
         return Ok(true);
     }
-    let Some(log) = instance.feed.get() else { return Ok(false) };
+    if let Some(log) = instance.feed.get() {
+        return was_logged(log, event, until).await;
+    }
+    // A consumer of a broker often shares its database with the outbox, but needs no access to it.
+    Ok(lookup::has_log(&instance.db).await?
+        && StoreError::unless_denied(was_logged(&instance.db, event, until).await)? == Some(true))
+}
+
+/// Returns whether `log` has had the event's type since `until` at the latest.
+async fn was_logged(log: &DatabaseConnection, event: &Envelope, until: DateTime<Utc>) -> Result<bool, StoreError> {
+    let name = event.event_type.as_str();
     Ok(history::expired(log, BEGINNING).await?.contains_key(name)
         || search::has_type(log, event.context.ordering_key().name, name, until).await?)
 }

@@ -160,7 +160,7 @@ pub(crate) fn register(instance: &Instance) -> BoxFuture<'_, Result<Entry, Abort
         let before = with_retry(instance, || store.registry.load(db)).await?;
         let change = |entry: &mut Entry| {
             merge(config, entry);
-            if instance.feed.get().is_some() && entry.record.is_supported() && config.has_version_of(&entry.record) {
+            if entry.record.is_supported() && config.has_version_of(&entry.record) {
                 entry.record.register_ignored_types(&config.dropped_types, entry.now);
             }
         };

@@ -13,7 +13,7 @@ use outbox_runtime::{
 };
 use outbox_test_support::{
     TestDb,
-    consumer::{AUDIT, Added, add, effects, make_ledger, parked, run_and_stop},
+    consumer::{AUDIT, Added, add, effects, make_ledger, parked, run_and_stop, run_parked},
     database_transport::{append, envelope, until_read},
     fixtures::tally::{self, Opened, Raised, Tally},
     projection::{Joined, catch_up, caught_up, join, journal::record, rebuild_running, start},
@@ -323,10 +323,52 @@ async fn program_that_does_not_declare_the_aggregate_never_waits(db: TestDb) {
     assert_eq!(effects(&db.conn, "1").await, [1, 3]);
 }
 
-#[databases(sqlite)]
-async fn consumer_of_a_broker_never_waits(db: TestDb) {
+fn on_broker(db: &TestDb) -> ConsumerBuilder {
+    Consumer::builder(db.conn.clone(), "totals")
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn consumer_of_a_broker_applies_an_event_that_precedes_its_release(db: TestDb) {
     prepare(&db).await;
-    run_and_stop(old(Consumer::builder(db.conn.clone(), "totals")), &stream()).await;
+    run_and_stop(old(on_broker(&db)), &stream()).await;
+    assert_eq!(parked(&db.conn, "1").await, ["2 newer_version 0", "3 behind_parked 0"]);
+
+    run_parked(&db, new(on_broker(&db))).await;
+    assert_eq!(effects(&db.conn, "1").await, [1, 2, 3]);
+}
+
+#[databases(sqlite)]
+async fn consumer_of_a_broker_never_waits_at_an_aggregate_that_it_does_not_declare(db: TestDb) {
+    prepare(&db).await;
+    let mut events = stream();
+    for event in &mut events {
+        event.context.aggregate_type = "remote_tally".into();
+    }
+    run_and_stop(old(on_broker(&db)), &events).await;
+    assert_eq!(effects(&db.conn, "1").await, [1, 3]);
+}
+
+#[databases(sqlite)]
+async fn consumer_of_a_broker_never_waits_at_an_aggregate_that_it_filters_out(db: TestDb) {
+    prepare(&db).await;
+    run_and_stop(old(on_broker(&db)), &stream()[..1]).await;
+    db.run("UPDATE outbox_consumer_registry SET record = json_set(record, '$.aggregates', json('[]'))").await;
+
+    let mut event = stream()[1].clone();
+    event.context.aggregate_id = "2".into();
+    run_and_stop(on_broker(&db).on(record::<Joined>), &[event]).await;
+    assert_eq!((db.rows("outbox_consumer_processed").await, db.rows("outbox_consumer_parked").await), (1, 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn consumer_of_a_broker_never_waits_at_an_old_type_of_its_own_log(db: TestDb) {
+    prepare(&db).await;
+    run_and_stop(old(on_broker(&db)), &stream()[..1]).await;
+    let _ = refund(&db, 2).await;
+    let long_ago = db.by_kind("0", "'2020-01-01'", "'2020-01-01'");
+    db.run(&format!("UPDATE outbox_events SET recorded_at = {long_ago}")).await;
+
+    run_and_stop(old(on_broker(&db)), &stream()[1..]).await;
     assert_eq!(effects(&db.conn, "1").await, [1, 3]);
 }
 

@@ -334,7 +334,7 @@ impl Record {
         coverage::covering_types(event_type).any(|name| stored.contains_key(name) && !awaits_fill(name))
     }
 
-    /// Records the types that a release on the feed ignores. Call this after adding the ones that it handles.
+    /// Records the types that a release ignores. Call this after adding the ones that it handles.
     ///
     /// An index never waits at an unlinked type, because it is filled again when it gains one.
     pub(crate) fn register_ignored_types(&mut self, dropped: &BTreeSet<String>, now: DateTime<Utc>) {
@@ -343,13 +343,12 @@ impl Record {
         }
     }
 
-    /// Returns whether the event waits for a release that links its type. On a broker, the type may be another team's.
+    /// Returns whether the event waits for a release that links its type.
+    ///
+    /// On a broker, an aggregate that is filtered out never waits, because its earlier events could look like a gap.
     pub(crate) fn wait_at(&self, event: &Envelope) -> Wait {
-        if self.route() == Route::Feed && !self.coverage.handles(&event.event_type) {
-            self.unlinked.wait_at(event)
-        } else {
-            Wait::Never
-        }
+        let can_park = self.route() == Route::Feed || self.coverage.reads(event.context.ordering_key().name);
+        if can_park && !self.coverage.handles(&event.event_type) { self.unlinked.wait_at(event) } else { Wait::Never }
     }
 
     /// Begins to read an aggregate, so that an event of it can be parked for a newer release.

@@ -60,7 +60,7 @@ struct TypeWait {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct UnlinkedTypes {
-    /// Earlier events never wait. `None` until a release that can wait has started on the feed.
+    /// Earlier events never wait. `None` until a release that can wait has started.
     since: Option<DateTime<Utc>>,
     /// The types that a release has linked without a handler, or no longer handles.
     ignored: BTreeSet<String>,
