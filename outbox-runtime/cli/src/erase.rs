@@ -301,9 +301,8 @@ fn describe(report: &ErasureReport, is_newest: bool) -> (String, Value) {
         lines.push("A later `outbox.changed` has values of this aggregate; erase the ID again".to_owned());
     }
     if let Some(newest) = report.newest_response {
-        let due = format_time(newest + admin::IDEMPOTENCY_KEY_RETENTION);
-        lines.push(format!("Responses of `transact_once` may contain the data, by default until {due}"));
-        lines.push("  a service or relay then clears them within an hour; if they remain, check its log".to_owned());
+        lines.push(format!("Calls of `transact_once` up to {} may have stored the data", format_time(newest)));
+        lines.push("  a service or relay clears it after 25 hours by default; if it remains, check its log".to_owned());
     }
     let mut consumers = Vec::new();
     for found in &report.consumers {

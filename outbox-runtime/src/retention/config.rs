@@ -7,7 +7,6 @@ use serde::Deserialize;
 use crate::{
     db::tick::CHORE_INTERVAL,
     settings::{apply_settings, optional_duration},
-    store::outbox::idempotency::IDEMPOTENCY_KEY_RETENTION,
 };
 
 /// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
@@ -33,7 +32,7 @@ impl Default for CleanupConfig {
             interval: Duration::from_mins(1),
             delete_batch_size: 1_000,
             pause_factor: 4,
-            erased_response_retention: IDEMPOTENCY_KEY_RETENTION,
+            erased_response_retention: Duration::from_hours(24),
         }
     }
 }
@@ -66,7 +65,7 @@ impl CleanupConfig {
     }
 
     /// Sets the age at which a response of [`transact_once`](crate::transact_once) is cleared if it precedes an
-    /// erasure. Defaults to [24 hours](crate::admin::IDEMPOTENCY_KEY_RETENTION), and should cover the clients' retries.
+    /// erasure. Defaults to 24 hours, and should cover the clients' retries.
     ///
     /// Every service or relay that fires timers clears responses, even without a retention, so the shortest setting
     /// applies. It checks once an hour, or more often for a shorter age.

@@ -14,8 +14,8 @@ use crate::db::{
     dialect::{json_list, millis, mysql::BINARY},
 };
 
-/// The recommended minimum retention of idempotency keys: 24 hours.
-pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
+/// The recommended retention of idempotency keys: 7 days. Providers of webhooks commonly retry for three days.
+pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(7 * 24);
 
 /// Replaces a cleared response. It is not JSON, so format 1 also fails a retry. With `NULL`, the request would run again.
 pub(crate) const CLEARED: &str = "[erased]";

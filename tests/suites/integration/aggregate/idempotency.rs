@@ -20,6 +20,7 @@ use outbox_test_support::{
     Failed, Kind, TestDb, drop_after,
     fixtures::{self, order::Order},
     proxy::Wiretap,
+    retention::age,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, IsolationLevel};
 use tokio::sync::Barrier;
@@ -209,15 +210,15 @@ async fn ignored_error_aborts_transaction(db: TestDb) {
 async fn expired_keys_are_deleted_in_batches(db: TestDb) {
     fixtures::create_tables(&db).await;
     let old = place(&db.conn, "old", 5).await.unwrap();
-    let yesterday = db.by_kind(
-        "recorded_at - 86400000000 - 60000000",
-        "recorded_at - interval '24 hours 1 minute'",
-        "recorded_at - INTERVAL 1441 MINUTE",
+    let last_week = db.by_kind(
+        "recorded_at - 7 * 86400000000 - 60000000",
+        "recorded_at - interval '168 hours 1 minute'",
+        "recorded_at - INTERVAL 10081 MINUTE",
     );
     let rows: Vec<String> = (0..1_000).map(|nth| format!("('{nth}', '', 'null')")).collect();
     let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response)";
     db.run(&format!("{insert} VALUES {}", rows.join(", "))).await;
-    db.run(&format!("UPDATE outbox_idempotency_keys SET recorded_at = {yesterday}")).await;
+    db.run(&format!("UPDATE outbox_idempotency_keys SET recorded_at = {last_week}")).await;
     let recent = place(&db.conn, "recent", 5).await.unwrap();
     let mut deleted = Vec::new();
     for _ in 0..3 {
@@ -226,6 +227,15 @@ async fn expired_keys_are_deleted_in_batches(db: TestDb) {
     assert_eq!((deleted, db.rows("outbox_idempotency_keys").await), (vec![1_000, 1, 0], 1));
     assert_eq!(place(&db.conn, "recent", 5).await.unwrap(), recent);
     assert_ne!(place(&db.conn, "old", 5).await.unwrap(), old, "an expired key starts a new request");
+}
+
+#[databases(sqlite)]
+async fn recommended_retention_outlasts_three_days_of_retries(db: TestDb) {
+    fixtures::create_tables(&db).await;
+    let first = place(&db.conn, "webhook", 5).await.unwrap();
+    age(&db, "outbox_idempotency_keys", "recorded_at", 73, "1 = 1").await;
+    assert_eq!(delete_expired_idempotency_keys(&db.conn, IDEMPOTENCY_KEY_RETENTION).await.unwrap(), 0);
+    assert_eq!(place(&db.conn, "webhook", 5).await.unwrap(), first);
 }
 
 #[databases(sqlite, postgres, mariadb)]

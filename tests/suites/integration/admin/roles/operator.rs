@@ -242,7 +242,7 @@ async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
     owner
         .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('old', '', 'null')")
         .await;
-    age(owner, "outbox_idempotency_keys", "recorded_at", 25, "1 = 1").await;
+    age(owner, "outbox_idempotency_keys", "recorded_at", 7 * 24 + 1, "1 = 1").await;
     assert_eq!(delete_expired_idempotency_keys(db, IDEMPOTENCY_KEY_RETENTION).await.unwrap(), 1);
 }
 
