@@ -64,6 +64,7 @@ GRANT SELECT (recorded_at) ON outbox_idempotency_keys TO outbox_relay;
 
 -- Only with both `transact_once` and erasures:
 GRANT SELECT (idempotency_key, response), UPDATE (response) ON outbox_idempotency_keys TO outbox_relay;
+GRANT SELECT (fingerprint), UPDATE (fingerprint) ON outbox_idempotency_keys TO outbox_relay;
 
 -- Only with `retention`:
 GRANT SELECT, INSERT, UPDATE ON outbox_cleanup_leases TO outbox_relay;
@@ -96,7 +97,7 @@ GRANT SELECT, INSERT ON outbox_audit TO outbox_operator;
 GRANT SELECT (recorded_at) ON outbox_idempotency_keys TO outbox_operator;
 
 -- Only with both `transact_once` and erasures:
-GRANT SELECT (response) ON outbox_idempotency_keys TO outbox_operator;
+GRANT SELECT (fingerprint, response) ON outbox_idempotency_keys TO outbox_operator;
 
 -- Only for manual cleanup (`outbox cleanup`, `admin::delete_expired_idempotency_keys`):
 GRANT SELECT, INSERT, UPDATE ON outbox_cleanup_leases TO outbox_operator;

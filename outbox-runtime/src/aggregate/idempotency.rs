@@ -93,7 +93,8 @@ impl IdempotencyKey {
 ///
 /// An erasure concerns the responses of every tenant, including those of the next five minutes, which may have read the
 /// data before it committed. Empty responses are kept: `()`, `Ok(())`, `None`, a `bool`, and an empty string or
-/// collection. `outbox timers run` always clears responses after 24 hours.
+/// collection. The hash of the request is cleared even then, unless the request was empty, so a different request with
+/// that key counts as a retry. `outbox timers run` always clears responses after 24 hours.
 ///
 /// # Cancel safety
 ///
@@ -169,7 +170,7 @@ where
             idempotency::claim(tx, &stored_key, &fingerprint).await.map_err(IdempotencyError::Store)?
         {
             drop_uncalled(work);
-            if stored.fingerprint != fingerprint {
+            if stored.is_for_other_request(&fingerprint) {
                 return Err(IdempotencyError::Reused { key }.into());
             }
             if stored.response == idempotency::CLEARED {

@@ -1,4 +1,4 @@
-//! Clears the responses of `transact_once` that may contain erased data.
+//! Clears the responses and request hashes of `transact_once` that may reveal erased data.
 //!
 //! A response can mention any aggregate, even one of another tenant. An erasure therefore concerns every earlier
 //! response. A client may still need its response for a retry, so each one is cleared only once it is old enough.
@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::config::CleanupConfig;
 use crate::{
     db::{StoreError, dialect::millis, with_timeout},
-    store::outbox::idempotency::{self, Timeline},
+    store::outbox::idempotency::{self, PersonalColumn, Timeline},
     telemetry::{chain, without_logging},
 };
 
@@ -33,39 +33,44 @@ pub(crate) fn spawn(db: DatabaseConnection, config: CleanupConfig) -> AbortOnDro
     AbortOnDropHandle::new(crate::task::spawn(async move {
         let retention = config.erased_response_retention.max(MIN_INTERVAL);
         let mut delay = retention.min(STARTUP_DELAY);
-        let mut cleared_until = DateTime::<Utc>::UNIX_EPOCH;
+        // Responses come first, so that a role without the grant for fingerprints still clears them.
+        let mut progress =
+            [PersonalColumn::Response, PersonalColumn::Fingerprint].map(|column| (column, DateTime::<Utc>::UNIX_EPOCH));
         loop {
             sleep(delay).await;
             delay = retention.min(MAX_INTERVAL);
-            match run_pass(&db, config, &mut cleared_until).await {
+            match run_pass(&db, config, &mut progress).await {
                 // No response can become due any sooner.
                 Ok(Timeline { oldest_key: None, .. }) => delay = retention,
                 Ok(_) => {}
                 Err(error) if error.is_closed() => return,
                 Err(error) => tracing::warn!(
                     error = chain(&error),
-                    "failed to clear the responses of `transact_once` that precede an erasure; check the grants of \
-                     `outbox_relay`"
+                    "failed to clear the responses or request hashes of `transact_once` that precede an erasure; check \
+                     the grants of `outbox_relay`"
                 ),
             }
         }
     }))
 }
 
-/// Clears the responses after `cleared_until` that are due, and advances that time.
+/// Clears the due values of each column after its time in `progress`, and advances that time.
 async fn run_pass(
     db: &DatabaseConnection,
     config: CleanupConfig,
-    cleared_until: &mut DateTime<Utc>,
+    progress: &mut [(PersonalColumn, DateTime<Utc>)],
 ) -> Result<Timeline, StoreError> {
     let timeline = run_query(Box::pin(idempotency::timeline(db))).await?;
     let Some(until) = due_until(timeline, config.erased_response_retention) else { return Ok(timeline) };
-    let mut reached = *cleared_until;
-    while reached < until {
-        let started_at = Instant::now();
-        reached = run_query(Box::pin(idempotency::clear_batch(db, reached, until, config.delete_batch_size))).await?;
-        *cleared_until = reached.min(timeline.now - LONGEST_REQUEST);
-        sleep(config.pause_after(started_at.elapsed())).await;
+    for (column, cleared_until) in progress {
+        let mut reached = *cleared_until;
+        while reached < until {
+            let started_at = Instant::now();
+            let batch = Box::pin(idempotency::clear_batch(db, *column, reached, until, config.delete_batch_size));
+            reached = run_query(batch).await?;
+            *cleared_until = reached.min(timeline.now - LONGEST_REQUEST);
+            sleep(config.pause_after(started_at.elapsed())).await;
+        }
     }
     Ok(timeline)
 }

@@ -20,15 +20,27 @@ pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(7 * 24);
 /// Replaces a cleared response. It is not JSON, so format 1 also fails a retry. With `NULL`, the request would run again.
 pub(crate) const CLEARED: &str = "[erased]";
 
+/// The fingerprint of a request without content, which reveals nothing.
+const EMPTY_REQUEST: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+
 /// An erasure is recorded before it commits, so a request that begins shortly afterwards can still read the old data.
 const ERASURE_MARGIN: TimeDelta = TimeDelta::minutes(5);
 
 /// The committed result of an earlier request with the same key.
 #[derive(Debug)]
 pub(crate) struct StoredResponse {
-    pub(crate) fingerprint: String,
+    /// Blank if it has been cleared.
+    fingerprint: String,
     /// JSON text, or [`CLEARED`].
     pub(crate) response: String,
+}
+
+impl StoredResponse {
+    /// Returns whether the earlier request is known to differ from the one with `fingerprint`.
+    pub(crate) fn is_for_other_request(&self, fingerprint: &str) -> bool {
+        // MySQL can be configured to pad a `char` column with spaces.
+        !self.fingerprint.trim_end().is_empty() && self.fingerprint != fingerprint
+    }
 }
 
 /// Locks `key` until the transaction ends, waiting for any other transaction that holds it.
@@ -111,9 +123,34 @@ pub(crate) async fn delete_expired(db: &DatabaseConnection, retention: Duration)
     autocommit::execute(db, &dialect.statement(delete, [retention.into(), keys])).await
 }
 
-/// Returns the condition that a response may contain personal data. A number may, because it can be a phone number.
-fn has_content() -> String {
-    format!(r#"response NOT IN ('{CLEARED}', 'null', 'true', 'false', '""', '[]', '{{}}', '{{"Ok":null}}')"#)
+/// A column that is cleared after an erasure.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PersonalColumn {
+    Response,
+    /// The hash of the request, with which a reader could confirm a guess at its content.
+    Fingerprint,
+}
+
+impl PersonalColumn {
+    /// Returns the condition that the column may reveal personal data. A number may, because it can be a phone number.
+    fn has_content(self) -> String {
+        match self {
+            Self::Response => {
+                format!(
+                    r#"response NOT IN ('{CLEARED}', 'null', 'true', 'false', '""', '[]', '{{}}', '{{"Ok":null}}')"#
+                )
+            }
+            Self::Fingerprint => format!("fingerprint NOT IN ('', '{EMPTY_REQUEST}')"),
+        }
+    }
+
+    /// Returns the assignment that clears the column.
+    fn assignment(self) -> String {
+        match self {
+            Self::Response => format!("response = '{CLEARED}'"),
+            Self::Fingerprint => "fingerprint = ''".to_owned(),
+        }
+    }
 }
 
 /// The times that decide which responses are due to be cleared.
@@ -138,7 +175,7 @@ pub(crate) async fn timeline(db: &DatabaseConnection) -> Result<Timeline, StoreE
     Ok(Timeline { now, oldest_key, erased_until: erased_at.map(|at| at + ERASURE_MARGIN) })
 }
 
-/// Returns the time of the newest response that may still contain the data of the erasure at `erased_at`.
+/// Returns the time of the newest key whose columns may still reveal the data of the erasure at `erased_at`.
 pub(crate) async fn newest_uncleared(
     db: &DatabaseConnection,
     erased_at: DateTime<Utc>,
@@ -155,13 +192,16 @@ pub(crate) async fn newest_uncleared(
     if autocommit::query_one(db, &newest("1 = 1")).await?.is_none() {
         return Ok(None);
     }
-    autocommit::fetch_optional(db, &newest(&has_content())).await
+    let [response, fingerprint] =
+        [PersonalColumn::Response, PersonalColumn::Fingerprint].map(PersonalColumn::has_content);
+    autocommit::fetch_optional(db, &newest(&format!("({response} OR {fingerprint})"))).await
 }
 
-/// Clears the responses of the first `limit` keys that were claimed after `after` and no later than `until`. Returns
+/// Clears `column` for the first `limit` keys that were claimed after `after` and no later than `until`. Returns
 /// the time that it has reached, which is `until` after the last batch.
 pub(crate) async fn clear_batch(
     db: &DatabaseConnection,
+    column: PersonalColumn,
     after: DateTime<Utc>,
     until: DateTime<Utc>,
     limit: u32,
@@ -171,7 +211,7 @@ pub(crate) async fn clear_batch(
     let between = |sql: String, end| dialect.statement(sql, [dialect.timestamp(after), dialect.timestamp(end)]);
     let last = format!("SELECT recorded_at {RANGE} ORDER BY recorded_at LIMIT 1 OFFSET {}", limit.saturating_sub(1));
     let end: DateTime<Utc> = autocommit::fetch_optional(db, &between(last, until)).await?.unwrap_or(until);
-    let select = format!("SELECT idempotency_key {RANGE} AND {}", has_content());
+    let select = format!("SELECT idempotency_key {RANGE} AND {}", column.has_content());
     let keys: Vec<String> = autocommit::fetch_all(db, &between(select, end)).await?;
     if keys.is_empty() {
         return Ok(end);
@@ -179,7 +219,7 @@ pub(crate) async fn clear_batch(
     let keys = json_list(keys.into_iter().map(serde_json::Value::String));
 
     // Check the age again: a key may have been deleted and reused. On MySQL, a range would wait for running requests.
-    let set = format!("SET response = '{CLEARED}' WHERE recorded_at <= $1");
+    let set = format!("SET {} WHERE recorded_at <= $1", column.assignment());
     let update = match dialect {
         Dialect::Postgres => format!(
             "UPDATE outbox_idempotency_keys {set}

@@ -89,6 +89,30 @@ async fn service_clears_earlier_responses_and_keeps_their_keys(db: TestDb) {
     serde_json::from_str::<serde::de::IgnoredAny>(&stored[0]).unwrap_err();
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn service_clears_request_hashes_and_retries_do_not_run_again(db: TestDb) {
+    let request = async |key: &str, response: Value| -> Result<Value, Failed> {
+        transact_once(&db.conn, IdempotencyKey::new(key, ADDRESS), async move |_: &Tx| Ok(response)).await
+    };
+    let id = erase_order(&db).await;
+    respond(&db, "webhook", Value::Null).await.unwrap();
+    assert_eq!(report(&db, &id).await.newest_response, None, "an empty request reveals nothing");
+    request("subscribe", Value::Null).await.unwrap();
+    assert!(report(&db, &id).await.newest_response.is_some());
+    request("register", json!(17)).await.unwrap();
+
+    let service = Service::builder(db.conn.clone()).cleanup_config(config()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_idempotency_keys WHERE fingerprint = ''", 2).await;
+    within(service.stop()).await.unwrap();
+
+    assert_eq!(report(&db, &id).await.newest_response, None);
+    assert_eq!(request("subscribe", json!("again")).await.unwrap(), Value::Null);
+    let error = request("register", json!("again")).await.unwrap_err();
+    assert!(matches!(find_cause::<IdempotencyError>(&error), Some(IdempotencyError::Erased { .. })), "{error:?}");
+    let error = request("webhook", json!("again")).await.unwrap_err();
+    assert!(matches!(find_cause::<IdempotencyError>(&error), Some(IdempotencyError::Reused { .. })), "{error:?}");
+}
+
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_is_unfinished_until_a_relay_has_cleared_the_responses(db: TestDb) {
     let id = erase_order(&db).await;

@@ -127,15 +127,43 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
 async fn clear_response(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let owner = &fixture.db;
     owner
-        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('a', '', '1')")
+        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('a', 'f', '1')")
         .await;
     let id = uuid::Uuid::now_v7();
     Order::place_as(id, 1).save(&owner.conn).await.unwrap();
     erasure::erase(&owner.conn, "order", &id.to_string(), RETRY, EraseOptions::default()).await.unwrap();
     let config = CleanupConfig::default().erased_response_retention(Duration::ZERO);
     let relay = fast_relay(db, Recorder::new()).cleanup_config(config).start().await.unwrap();
-    owner.until("SELECT count(*) FROM outbox_idempotency_keys WHERE response = '1'", 0).await;
+    owner.until("SELECT count(*) FROM outbox_idempotency_keys WHERE response = '1' OR fingerprint = 'f'", 0).await;
     relay.stop().await.unwrap();
+}
+
+#[stage(extended)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn relay_clears_responses_without_the_grant_for_request_hashes() {
+    super::on_both_databases(true, async |fixture| {
+        let owner = &fixture.db;
+        let revoke = "REVOKE SELECT (fingerprint), UPDATE (fingerprint) ON outbox_idempotency_keys FROM outbox_relay";
+        owner.run(&fixture.prefix_roles(revoke)).await;
+        let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response)";
+        for key in ["a", "b", "c"] {
+            owner.run(&format!("{insert} VALUES ('{key}', 'f', '1')")).await;
+        }
+        let id = uuid::Uuid::now_v7();
+        Order::place_as(id, 1).save(&owner.conn).await.unwrap();
+        let id = id.to_string();
+        erasure::erase(&owner.conn, "order", &id, RETRY, EraseOptions::default()).await.unwrap();
+
+        let client = fixture.login_as(&["outbox_relay"]).await;
+        let config = CleanupConfig::default().erased_response_retention(Duration::ZERO).delete_batch_size(1);
+        let relay = fast_relay(&client.db, Recorder::new()).cleanup_config(config).start().await.unwrap();
+        owner.until("SELECT count(*) FROM outbox_idempotency_keys WHERE response = '1'", 0).await;
+        relay.stop().await.unwrap();
+        let report = erasure::report(&owner.conn, "order", &id, None, &[]).await.unwrap().unwrap();
+        assert!(report.newest_response.is_some(), "the hashes remain");
+    })
+    .await;
 }
 
 #[stage(extended)]
