@@ -3,6 +3,9 @@
 //! A consumer in this process names each event with secrets that it has applied or parked, which is then examined at
 //! once. That is only a hint. A periodic scan of the newer part of the log finds the other events, and keeps those
 //! that must wait in memory, so that it reads each part once.
+//!
+//! Suppose that an import commits after two hours, and its hints are lost. The scan has already passed its events. A
+//! second scan therefore follows a week behind, where every secret is due.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -22,7 +25,7 @@ use crate::{
     store::{
         outbox::{
             history::Range,
-            secrets::{self, SecretEvent},
+            secrets::{self, Scan, SecretEvent},
         },
         stats::verify::now,
     },
@@ -31,8 +34,10 @@ use crate::{
 
 /// How long a secret waits for a consumer.
 pub(crate) const MAX_AGE: TimeDelta = TimeDelta::weeks(1);
-/// An event is invisible until its transaction commits, so the scan stays this far behind.
+/// An event is invisible until its transaction commits, so the first scan stays this far behind.
 const LONGEST_TRANSACTION: TimeDelta = TimeDelta::hours(1);
+/// The second scan rarely finds anything, so it waits for this much of the log.
+const OVERDUE_INTERVAL: TimeDelta = TimeDelta::hours(1);
 /// Lets the hints of a burst share their statements.
 const HINT_DELAY: Duration = Duration::from_millis(200);
 const EVENTS_PER_LOOKUP: usize = 500;
@@ -42,7 +47,7 @@ pub(crate) struct Sweeper {
     log: DatabaseConnection,
     inboxes: Inboxes,
     config: CleanupConfig,
-    /// Every secret that was recorded before this time is cleared or in `waiting`. `None` until the first pass.
+    /// The time that the first scan has reached. `None` until the first pass.
     scanned_until: Option<DateTime<Utc>>,
     /// The events that keep their secrets, with the times at which they were recorded.
     waiting: HashMap<Uuid, DateTime<Utc>>,
@@ -74,26 +79,46 @@ impl Sweeper {
         }
     }
 
-    /// Examines the waiting events, and continues the scan. The first pass also covers the newest events.
+    /// Examines the waiting events, and continues the scans. The first pass also covers the newest events.
     fn run_pass(&mut self) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
             let waiting: Vec<Uuid> = self.waiting.keys().copied().collect();
             self.examine_ids(&waiting).await?;
             let clock = now(&self.log).await?;
             let settled = clock - LONGEST_TRANSACTION;
-            let mut next = Some(match self.scanned_until {
-                Some(time) => Range::between(time, settled),
-                None => Range::between(secrets::load_progress(&self.log).await?.unwrap_or_default(), clock),
-            });
+            let recent = if let Some(time) = self.scanned_until {
+                Range::between(time, settled)
+            } else {
+                Range::between(secrets::load_progress(&self.log, Scan::Recent).await?.unwrap_or_default(), clock)
+            };
+            self.scan(Scan::Recent, recent, settled).await?;
+
+            let overdue = clock - MAX_AGE;
+            let progress = secrets::load_progress(&self.log, Scan::Overdue).await?;
+            match progress {
+                // The first scan has just covered the older events.
+                None => secrets::store_progress(&self.log, Scan::Overdue, overdue, None).await,
+                Some(time) if overdue - time < OVERDUE_INTERVAL => Ok(()),
+                Some(time) => self.scan(Scan::Overdue, Range::between(time, overdue), overdue).await,
+            }
+        })
+    }
+
+    /// Examines `range` page by page. The stored progress passes neither `settled` nor an event that keeps its secret.
+    fn scan(&mut self, kind: Scan, range: Range, settled: DateTime<Utc>) -> BoxFuture<'_, Result<(), StoreError>> {
+        Box::pin(async move {
+            let mut next = Some(range);
             while let Some(range) = next {
                 let started_at = Instant::now();
                 let (events, rest) = secrets::scan(&self.log, range).await?;
                 self.examine(&events).await?;
                 let reached = rest.map_or(settled, |rest| rest.after.timestamp.min(settled));
-                self.scanned_until = Some(reached);
+                if kind == Scan::Recent {
+                    self.scanned_until = Some(reached);
+                }
                 let oldest = self.waiting.iter().min_by_key(|(_, time)| **time);
                 let time = oldest.map_or(reached, |(_, time)| reached.min(*time));
-                secrets::store_progress(&self.log, time, oldest.map(|(id, _)| *id)).await?;
+                secrets::store_progress(&self.log, kind, time, oldest.map(|(id, _)| *id)).await?;
                 next = rest;
                 if next.is_some() {
                     sleep(self.config.pause_after(started_at.elapsed())).await;

@@ -3,6 +3,7 @@
 //! No index leads to these events, so they are found by a scan in the order of recording. Its progress has a row in
 //! `outbox_cleanup_leases` for each set of declarations, so that a newly declared secret is sought in the whole log.
 //! In that row, `next_due` is the time before which no secret remains, and `owner` is the oldest event that has one.
+//! The [second scan](Scan::Overdue) has a row of its own.
 
 use std::collections::BTreeSet;
 
@@ -30,6 +31,14 @@ use crate::{
 };
 
 const TASK_PREFIX: &str = "secrets:";
+
+/// One of the two scans that pass over each part of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scan {
+    Recent,
+    /// Follows at the maximum age of a secret, and finds the events that committed after the first scan had passed.
+    Overdue,
+}
 
 /// An event in the log, without its payload. JSON is read as text, because it may be corrupt.
 #[derive(Debug, FromRow)]
@@ -145,30 +154,35 @@ pub(crate) async fn subscribers(db: &DatabaseConnection) -> Result<Vec<(String, 
     autocommit::fetch_all(db, &Dialect::of(db)?.statement(sql, [LIVE.into()])).await
 }
 
-/// Returns the name of the row with the progress for this program's declarations.
-fn task() -> String {
+/// Returns the name of the row with the progress of `kind` for this program's declarations.
+fn task(kind: Scan) -> String {
     let mut declared = BTreeSet::new();
     for (name, structs) in secret::linked_types() {
         declared.extend(structs.iter().flat_map(|event| event.secrets.concat()).map(|field| (name, field)));
     }
-    format!("{TASK_PREFIX}{:016x}", xxh3_64(json!(declared).to_string().as_bytes()))
+    let prefix = match kind {
+        Scan::Recent => TASK_PREFIX,
+        Scan::Overdue => "overdue-secrets:",
+    };
+    format!("{prefix}{:016x}", xxh3_64(json!(declared).to_string().as_bytes()))
 }
 
 /// Returns the time before which no secret remains, if a scan has stored one.
-pub(crate) async fn load_progress(db: &DatabaseConnection) -> Result<Option<DateTime<Utc>>, StoreError> {
+pub(crate) async fn load_progress(db: &DatabaseConnection, kind: Scan) -> Result<Option<DateTime<Utc>>, StoreError> {
     let sql = "SELECT next_due FROM outbox_cleanup_leases WHERE task = $1";
-    autocommit::fetch_optional(db, &Dialect::of(db)?.statement(sql, [task().into()])).await
+    autocommit::fetch_optional(db, &Dialect::of(db)?.statement(sql, [task(kind).into()])).await
 }
 
 /// Stores that no secret remains before `time`, and the `oldest` event that is known to have one.
 pub(crate) async fn store_progress(
     db: &DatabaseConnection,
+    kind: Scan,
     time: DateTime<Utc>,
     oldest: Option<Uuid>,
 ) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     let upsert = Insert::new(dialect, "outbox_cleanup_leases")
-        .value("task", task())
+        .value("task", task(kind))
         .value("next_due", dialect.timestamp(time))
         .value("owner", oldest.map(|id| id.to_string()))
         .upsert(&["task"]);

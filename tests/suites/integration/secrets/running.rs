@@ -5,6 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{__private::test_hooks::advance_clock, admin, prelude::*};
 use outbox_test_support::{
     TestDb,
+    retention::age,
     test_service::{DAY, settle},
     wait::within,
 };
@@ -57,6 +58,25 @@ async fn doctor_warns_before_a_restart_clears_an_old_secret(db: TestDb) {
     // The clock hook does not move the scan's progress.
     db.run("DELETE FROM outbox_cleanup_leases").await;
     advance_clock(&db.conn, 6 * DAY).await.unwrap();
+    let service = web().await;
+    until_cleared(&db).await;
+    within(service.stop()).await.unwrap();
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn secret_that_commits_behind_the_scan_is_cleared_after_a_week(db: TestDb) {
+    const OVERDUE: &str = "task LIKE 'overdue-secrets:%'";
+    settle(&db, [Mail::default().consumer(&db, "mail")]).await.unwrap();
+    let web = async || within(Service::builder(db.conn.clone()).start()).await.unwrap();
+    let service = web().await;
+    db.until(&format!("SELECT count(*) FROM outbox_cleanup_leases WHERE {OVERDUE}"), 1).await;
+    within(service.stop()).await.unwrap();
+
+    // The clock hook moves the event behind the first scan. No consumer runs, so there is no hint.
+    invite(&db, 1).await;
+    advance_clock(&db.conn, 8 * DAY).await.unwrap();
+    age(&db, "outbox_cleanup_leases", "next_due", 8 * 24, OVERDUE).await;
+    assert_eq!(copies(&db).await, ONLY_IN_LOG);
     let service = web().await;
     until_cleared(&db).await;
     within(service.stop()).await.unwrap();
