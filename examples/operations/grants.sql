@@ -147,8 +147,8 @@ GRANT SELECT, INSERT, UPDATE ON outbox_consumer_saga_definitions TO outbox_consu
 GRANT INSERT, UPDATE, DELETE ON outbox_consumer_saga_buffer TO outbox_consumer;
 GRANT SELECT, INSERT, UPDATE ON outbox_consumer_saga_keys TO outbox_consumer;
 
--- Only with `retention`, if the outbox is in this database. Cleanup looks for projections here. Without these
--- grants, it fails on PostgreSQL. MySQL and MariaDB hide the tables instead, so that it OVERLOOKS THE PROJECTIONS.
+-- If the outbox is in this database, cleanup finds the projections here and keeps their events. MySQL and MariaDB
+-- would report no error without these grants.
 GRANT SELECT ON outbox_consumer_registry TO outbox_relay;
 GRANT SELECT ON outbox_consumer_instances TO outbox_relay;
 
