@@ -17,7 +17,10 @@ use crate::{
             arrival::{Arrival, DeliveryDecision, decide},
             config::Config,
         },
-        lifecycle::{beginning::restart, step::may_replace},
+        lifecycle::{
+            beginning::restart,
+            step::{may_replace, may_take_tables},
+        },
     },
     database_transport::buffer::Entry,
     event::Envelope,
@@ -353,9 +356,10 @@ impl Database {
 
     pub(super) fn lower_versions(&self, id: i64) -> LowerVersions {
         let (version, window) = (self.instances[&id].version, LEASE * 3);
-        let verdict = self.fleet().lower_versions(Uuid::from_u128(id as u128), version, window);
-        let challenges =
-            self.instances.values().filter(|row| row.version < version).filter_map(|row| row.challenged_at);
+        let stored = self.record.projection.version();
+        let verdict = self.fleet().lower_versions(Uuid::from_u128(id as u128), version, stored, window);
+        let awaited = self.instances.values().filter(|row| row.version < version || row.version == stored);
+        let challenges = awaited.filter_map(|row| row.challenged_at);
         assert!(
             verdict != LowerVersions::Silent || challenges.max().is_none_or(|at| now() - at > window),
             "silence: a row counts as silent for a time in which it was quiet"
@@ -415,12 +419,15 @@ impl Database {
             }
             Some(_) => {}
             None if self.is_paused
-                || config.version() <= self.record.projection.version()
+                || !may_take_tables(config, &self.record)
                 || !may_replace(self.lower_versions(id), is_steady) =>
             {
                 return;
             }
-            None => assert!(running.iter().all(|other| *other >= config.version()), "version: a lower one is running"),
+            None => assert!(
+                running.iter().all(|other| *other >= config.version() && *other != self.record.projection.version()),
+                "version: a lower one or the owner is running"
+            ),
         }
         for aggregate in self.aggregates.values_mut() {
             aggregate.position = 0;

@@ -297,8 +297,10 @@ impl Scenario {
                     && db.record.projection.pending_request(version).is_none()
             };
             while !is_done(&world.database.borrow()) {
-                // After a rollback, an operator must request the rebuild.
-                if world.database.borrow().record.projection.version() > version {
+                // After a rollback, an operator must request a rebuild that is not atomic.
+                if world.config.atomic_obstacle().is_some()
+                    && world.database.borrow().record.projection.version() > version
+                {
                     world.database.borrow_mut().request_rebuild();
                 }
                 assert!(now() - played_at < RECOVERY_PERIOD, "delay: the feed did not drain");

@@ -1,13 +1,16 @@
-//! Resets a projection in one transaction, for a request or a higher version. An ordinary catch-up follows.
+//! Resets a projection in one transaction, for a request or another version. An ordinary catch-up follows.
 //! If possible, that transaction also applies the log, so that queries never see incomplete tables (`atomic.rs`).
 //!
 //! During a rollout, two versions of a projection run at once, and they would fill its tables differently. The record
 //! therefore names the one version that may write them. Instances of other versions stand by.
 //!
-//! Every reset is done by a running instance, either for a stored request or because its own version is higher. A
-//! canary must not clear tables that the lower version is still serving, and an outage must not make that version look
-//! dead. Without a request, the lower versions must therefore have stopped cleanly before this instance started, or
-//! have been silent while its own heartbeats were steady.
+//! Every reset is done by a running instance, either for a stored request or because it has another version. A canary
+//! must not clear tables that the lower version is still serving, and an outage must not make that version look dead.
+//! Without a request, the lower versions must therefore have stopped cleanly before this instance started, or have
+//! been silent while its own heartbeats were steady.
+//!
+//! A lower version also waits for the stored one, and always for its silence, because only time tells a rollback from a
+//! restart. The tables thus go to the lowest running version, and two running versions never take them in turns.
 //!
 //! Before a reset, the instance checks its tables and logs for obstacles (`preflight.rs`). The cause of the reset can
 //! disappear meanwhile, so the transaction checks it again under the row lock. It then stores the version with a new
@@ -98,9 +101,11 @@ pub(crate) fn run<'a>(
 pub(super) async fn lower_versions(
     instance: &Instance,
     db: &impl ConnectionTrait,
+    record: &Record,
 ) -> Result<LowerVersions, StoreError> {
     let Instance { name, config, store, presence, .. } = instance;
-    Ok(Fleet::load(db, name).await?.lower_versions(store.heartbeat.id(), config.version(), presence.reset_window()))
+    let (id, stored) = (store.heartbeat.id(), record.projection.version());
+    Ok(Fleet::load(db, name).await?.lower_versions(id, config.version(), stored, presence.reset_window()))
 }
 
 async fn attempt(
@@ -133,8 +138,10 @@ async fn attempt(
     if let Some(refusal) = obstacles.into_iter().next().or(in_logs) {
         return Err(refusal.into());
     }
-    let may_be_incomplete = request.is_some() || config.allows_incomplete_rebuild();
-    let tolerance = if may_be_incomplete { 1 } else { atomic::TOLERANCE };
+    // A rollback must not show incomplete tables, or take tables whose log would keep the higher version from starting.
+    let is_higher = config.version() > loaded.projection.version();
+    let may_be_incomplete = request.is_some() || (is_higher && config.allows_incomplete_rebuild());
+    let tolerance = if is_higher && !may_be_incomplete { atomic::TOLERANCE } else { 1 };
     let needs_own_transaction = instance.default_batches().is_disabled();
     let obstacle = Declaration::of(instance).find_obstacle(loaded, needs_own_transaction, tolerance).await?;
     if let Some(obstacle) = obstacle.as_deref().filter(|_| !may_be_incomplete) {
@@ -255,7 +262,7 @@ impl Reset<'_> {
         if !matches!(refilled, Refilled::Complete(_)) {
             return Ok(refilled);
         }
-        // The row is locked only now, so that a pause or the return of a lower version can still end the rebuild.
+        // The row is locked only now, so that a pause or the return of another version can still end the rebuild.
         let mut entry = store.registry.lock(tx).await?;
         if !self.is_due(tx, &entry).await? {
             return Ok(Refilled::Interrupted);
@@ -302,7 +309,7 @@ impl Reset<'_> {
             && self.is_due(tx, &store.registry.get(tx).await?).await?)
     }
 
-    /// Returns `false` after another instance's reset, a pause, a failover or the return of a lower version.
+    /// Returns `false` after another instance's reset, a pause, a failover or the return of another version.
     async fn is_due(&self, tx: &Tx, entry: &Entry) -> Result<bool, StoreError> {
         let record = &entry.record;
         let is_unchanged = record.is_supported()
@@ -311,7 +318,8 @@ impl Reset<'_> {
             && record.projection.version() == self.loaded.projection.version()
             && record.projection.pending_request(self.instance.config.version()) == self.request;
         Ok(is_unchanged
-            && (self.request.is_some() || may_replace(lower_versions(self.instance, tx).await?, self.is_steady)))
+            && (self.request.is_some()
+                || may_replace(lower_versions(self.instance, tx, record).await?, self.is_steady)))
     }
 
     /// Fails unless the declared tables are empty and the projection's own afterwards.

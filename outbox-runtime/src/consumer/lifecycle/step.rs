@@ -254,18 +254,34 @@ fn await_reset(config: &Config, record: &Record, facts: &Facts) -> Decision {
     facts.require(Action::Disconnect)?;
     if record.projection.pending_request(config.version()).is_some() {
         facts.require(Action::Reset)?;
-    } else if config.version() > record.projection.version() && !facts.was_refused {
+    } else if may_take_tables(config, record) && !facts.was_refused {
         facts.require_if(!facts.is_paused, Action::FindVersions)?;
         if !facts.is_paused && may_replace(facts.lower_versions, facts.is_steady) {
             facts.require(Action::Reset)?;
-        } else {
+        } else if config.version() > record.projection.version() {
             facts.require_if(facts.is_check_due, Action::CheckReset)?;
         }
     }
     Continue(IDLE)
 }
 
-/// Returns whether a higher version may reset the tables without a request.
+/// Returns whether this version should get the tables without a request, once it [may replace](may_replace) the others.
+///
+/// A lower version must be able to rebuild in one transaction. The stored one must batch too, or its return could be
+/// refused. Both must have the same tables: one that only the stored version declares would become stale without a
+/// report, and one that it has given up may have the application's own rows.
+pub(crate) fn may_take_tables(config: &Config, record: &Record) -> bool {
+    let stored = &record.projection;
+    if config.version() >= stored.version() {
+        return config.version() > stored.version();
+    }
+    record.stage() != Stage::New
+        && config.atomic_obstacle().is_none()
+        && stored.unbatched_reason().is_none()
+        && stored.has_only_tables(&config.tables().iter().map(ToString::to_string).collect())
+}
+
+/// Returns whether the versions for which an instance waits are gone.
 pub(crate) fn may_replace(lower_versions: LowerVersions, is_steady: bool) -> bool {
     match lower_versions {
         LowerVersions::Present => false,
@@ -548,7 +564,7 @@ mod tests {
             (1, LowerVersions::Present, false, " FindVersions CheckReset".to_owned()),
             (1, LowerVersions::Stopped, true, " CheckReset".to_owned()),
             (1, LowerVersions::Stopped, false, format!(" FindVersions Reset {STAND_BY} FindVersions")),
-            (3, LowerVersions::Present, false, String::new()),
+            (3, LowerVersions::Present, false, " FindVersions".to_owned()),
         ] {
             let mut case = Case::new(true);
             case.config.edit_projection(|options| options.version = 2);
@@ -558,9 +574,34 @@ mod tests {
         }
     }
 
+    /// Returns an instance of version 1 after a rollback.
+    fn rolled_back() -> Case {
+        let mut case = Case::new(true);
+        case.record.set_field("version", 2);
+        case.facts = Facts { lower_versions: LowerVersions::Silent, is_steady: true, ..case.facts };
+        case
+    }
+
     #[test]
-    fn lower_paused_or_refused_version_only_stands_by() {
-        for (stored, is_paused, was_refused) in [(3, false, false), (1, true, false), (1, false, true)] {
+    fn lower_version_resets_only_the_same_tables_in_one_transaction() {
+        rolled_back().check(&format!("{STAND_BY} FindVersions Reset {STAND_BY} FindVersions"));
+        let obstacles: [fn(&mut Case); 4] = [
+            |case| case.config.has_middleware = true,
+            |case| case.record.projection.set_unbatched_reason(Some("it has middleware".into())),
+            |case| case.record.set_field("tables", serde_json::json!({ "added": false })),
+            |case| case.record.set_field("stage", Stage::New),
+        ];
+        for add_obstacle in obstacles {
+            let mut case = rolled_back();
+            add_obstacle(&mut case);
+            case.check(STAND_BY);
+        }
+    }
+
+    #[test]
+    fn paused_or_refused_version_only_stands_by() {
+        for (stored, is_paused, was_refused) in [(3, true, false), (3, false, true), (1, true, false), (1, false, true)]
+        {
             let mut case = Case::new(true);
             case.config.edit_projection(|options| options.version = 2);
             case.record.set_field("version", stored);

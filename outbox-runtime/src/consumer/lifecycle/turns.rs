@@ -405,7 +405,8 @@ impl<'a> Lifecycle<'a> {
             }
             Action::Unregister => {}
             Action::FindVersions => {
-                facts.lower_versions = rebuild::lower_versions(instance, &ConnectionRef::pool(db)).await?;
+                facts.lower_versions =
+                    rebuild::lower_versions(instance, &ConnectionRef::pool(db), &entry.record).await?;
                 facts.is_steady = presence.covers_reset_window(Instant::now());
             }
             Action::CheckReset => checks.run(self.processor, self.findings.feed.as_ref(), entry).await?,
@@ -413,7 +414,7 @@ impl<'a> Lifecycle<'a> {
                 let began = Instant::now();
                 let feed = self.findings.feed.as_ref();
                 let refusal = rebuild::run(self.processor, feed, entry, rebuild::Method::AtomicIfPossible).await?;
-                if let Some(refusal) = refusal.filter(|_| config.version() > entry.record.projection.version()) {
+                if let Some(refusal) = refusal.filter(|_| !config.has_version_of(&entry.record)) {
                     status.set_refusal(Some(refusal.to_string()));
                     *has_failed_reset = matches!(refusal, Refusal::Reset(_));
                     // The attempt may have deleted a large inbox before it was rolled back. A failed event has its

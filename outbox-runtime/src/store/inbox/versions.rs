@@ -33,7 +33,7 @@ fn read_version(row: &QueryResult) -> Result<u32, DbErr> {
     Ok(version.try_into().unwrap_or(0))
 }
 
-/// The state of all lower versions, from the view of one instance.
+/// The state of all lower versions and the stored one, from the view of one instance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum LowerVersions {
     /// One is running, or may be restarting.
@@ -41,7 +41,7 @@ pub(crate) enum LowerVersions {
     Present,
     /// None has a recent heartbeat, which an outage of the database would also explain.
     Silent,
-    /// All had stopped cleanly when the instance started.
+    /// All had stopped cleanly when the instance started, and its version is higher than the stored one.
     Stopped,
 }
 
@@ -75,11 +75,14 @@ impl Fleet {
         versions
     }
 
-    /// Judges the versions below `version` for the instance `id`. A heartbeat is recent for the length of `window`.
-    pub(crate) fn lower_versions(&self, id: Uuid, version: u32, window: Duration) -> LowerVersions {
+    /// Judges `stored` and the versions below `version` for the instance `id`. A heartbeat is recent for the length of
+    /// `window`.
+    pub(crate) fn lower_versions(&self, id: Uuid, version: u32, stored: u32, window: Duration) -> LowerVersions {
         let started_at = self.0.iter().find(|member| member.instance_id == id).map(|own| own.started_at);
-        let lower = || self.0.iter().filter(|member| member.version < version);
-        if lower().all(|member| member.has_stopped_cleanly && Some(member.heartbeat_at) <= started_at) {
+        let lower = || self.0.iter().filter(|member| member.version < version || member.version == stored);
+        if version > stored
+            && lower().all(|member| member.has_stopped_cleanly && Some(member.heartbeat_at) <= started_at)
+        {
             LowerVersions::Stopped
         } else if lower().all(|member| !member.is_running && member.silence > window) {
             LowerVersions::Silent
@@ -125,7 +128,7 @@ pub(crate) struct Mismatch {
 }
 
 impl Mismatch {
-    /// Returns whether this version cannot get the tables without an operator.
+    /// Returns whether this version may need an operator to get the tables. An older release does after any rollback.
     pub(crate) fn is_stuck(&self) -> bool {
         self.version < self.stored || self.refusal.is_some()
     }
@@ -136,7 +139,8 @@ impl Mismatch {
         let quoted = shell_word(name);
         if version < stored {
             let remedy = format!(
-                "deploy version {stored}, or run `outbox consumers rebuild {quoted} --reason TEXT` once only version \
+                "if it has not begun to rebuild them about 30 seconds after the end of version {stored}, deploy \
+                 version {stored}, or run `outbox consumers rebuild {quoted} --reason TEXT` once only version \
                  {version} is running"
             );
             (format!("version {version} stands by, because the tables belong to version {stored}"), remedy)
@@ -201,7 +205,24 @@ mod tests {
                 ..Member::default()
             };
             let fleet = Fleet(vec![own.clone(), other]);
-            assert_eq!(fleet.lower_versions(own.instance_id, 2, Duration::from_secs(30)), expected);
+            assert_eq!(fleet.lower_versions(own.instance_id, 2, 1, Duration::from_secs(30)), expected);
+        }
+    }
+
+    #[test]
+    fn lower_version_waits_for_the_silence_of_the_stored_one_but_not_for_a_canary() {
+        let own = Member { instance_id: Uuid::from_u128(1), version: 2, is_running: true, ..Member::default() };
+        for (version, is_running, seconds, expected) in [
+            (3, true, 31, LowerVersions::Present),
+            (3, false, 29, LowerVersions::Present),
+            (3, false, 31, LowerVersions::Silent),
+            (1, true, 0, LowerVersions::Present),
+            (4, true, 0, LowerVersions::Silent),
+        ] {
+            let silence = Duration::from_secs(seconds);
+            let other = Member { version, is_running, has_stopped_cleanly: !is_running, silence, ..Member::default() };
+            let fleet = Fleet(vec![own.clone(), other]);
+            assert_eq!(fleet.lower_versions(own.instance_id, 2, 3, Duration::from_secs(30)), expected);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Only one version of a projection writes to its tables, and a higher one rebuilds them.
+//! Only one version of a projection writes to its tables, and another one rebuilds them.
 
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ pub(super) async fn run_first_version(db: &TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
-async fn rollback_writes_nothing_and_the_second_rollout_continues(db: TestDb) {
+async fn brief_rollback_writes_nothing_and_the_second_rollout_continues(db: TestDb) {
     seed(&db, 10).await;
     catch_up(&db, release(&db.conn, 1)).await;
     catch_up(&db, release(&db.conn, 2)).await;
@@ -94,6 +94,39 @@ async fn rollback_writes_nothing_and_the_second_rollout_continues(db: TestDb) {
     let _new = start(&db, release(&db.conn, 2)).await;
     until_read(&db).await;
     assert_eq!(model(&db).await, (11, 40));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn lower_version_rebuilds_once_the_higher_one_has_stopped(db: TestDb) {
+    seed(&db, 2).await;
+    let new = start(&db, release(&db.conn, 2)).await;
+    caught_up(&new).await;
+    let old = start(&db, release(&db.conn, 1).lease(LEASE)).await;
+    until_standby(&db, &old, 1).await;
+    order(&db, 1..=1).await;
+    until_model(&db, (2, 6)).await;
+
+    within(new.stop()).await.unwrap();
+    until_model(&db, (2, 3)).await;
+    order(&db, 2..=2).await;
+    until_model(&db, (2, 4)).await;
+
+    within(old.stop()).await.unwrap();
+    catch_up(&db, release(&db.conn, 2)).await;
+    assert_eq!(model(&db).await, (2, 8));
+}
+
+#[databases(extended(sqlite, postgres, mariadb))]
+async fn lower_version_never_commits_incomplete_tables_without_a_request(db: TestDb) {
+    async fn use_savepoint(_: Ordered, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+        Ok(tx.begin().await?.commit().await?)
+    }
+    seed(&db, 2).await;
+    catch_up(&db, release(&db.conn, 2)).await;
+    let _old = start(&db, totals_then(&db, use_savepoint).allow_incomplete_rebuild().lease(LEASE)).await;
+    db.until("SELECT count(*) FROM outbox_consumer_instances WHERE refusal IS NOT NULL", 1).await;
+    until_reported(&db, "belong to version 2").await;
+    assert_eq!(model(&db).await, (2, 4));
 }
 
 #[databases(sqlite, postgres, mariadb)]

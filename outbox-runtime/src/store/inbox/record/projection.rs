@@ -75,7 +75,7 @@ pub(crate) struct ProjectionState {
     unneeded: BTreeSet<String>,
     /// Whether cleanup must keep the events of its logs for a rebuild.
     keeps_log: bool,
-    /// Why the active instance of a projection does not use default batches. Only the tools read this.
+    /// Why the active instance of a projection does not use default batches.
     unbatched_reason: Option<String>,
 }
 
@@ -178,6 +178,11 @@ impl ProjectionState {
     /// Returns whether it has declared this table, and could use it without a rebuild.
     pub(crate) fn is_intact(&self, table: &str) -> bool {
         self.tables.get(table) == Some(&false)
+    }
+
+    /// Returns whether exactly these tables are [intact](Self::is_intact).
+    pub(crate) fn has_only_tables(&self, declared: &BTreeSet<String>) -> bool {
+        self.tables.keys().filter(|table| self.is_intact(table)).eq(declared)
     }
 
     /// Makes every release that declares this table need a rebuild.
