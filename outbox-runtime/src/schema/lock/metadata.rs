@@ -61,6 +61,33 @@ pub(super) fn refresh_metadata(
     problems
 }
 
+/// Returns a problem if the `stored` file shows fields that the refreshed `file` redacts. Programs that do not link the
+/// event type would print them.
+pub(super) fn check_stored_rules(
+    descriptors: &[&'static EventDescriptor],
+    stored: &LockFile,
+    file: &LockFile,
+) -> Option<String> {
+    // A version without a struct hides everything, even if its type has no sensitive data.
+    if descriptors.iter().all(|event| event.redactions.is_empty()) {
+        return None;
+    }
+    let mut fields = BTreeSet::new();
+    // An entry without rules shows nothing.
+    for (version, entry) in stored.versions.iter().filter(|(_, entry)| entry.redaction.is_some()) {
+        let rules = file.versions.get(version).and_then(|refreshed| refreshed.redaction.as_deref());
+        fields.extend(revealed_fields(rules.unwrap_or_default(), entry));
+    }
+    (!fields.is_empty()).then(|| {
+        format!(
+            "`{}` redacts `{}`, but its lock file does not; run `OUTBOX_LOCK=add cargo test` and commit {}",
+            file.event_type,
+            Vec::from_iter(fields).join("`, `"),
+            file.path.display()
+        )
+    })
+}
+
 /// Describes `event` for the file of `event_type`, which is its current or a former name.
 pub(super) fn origin_of(event: &EventDescriptor, event_type: &str) -> Origin {
     let type_name = event.type_names.last().map(|name| name());

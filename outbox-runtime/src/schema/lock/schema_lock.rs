@@ -19,6 +19,7 @@ use super::{
     file::{LockFile, list_json_files},
     findings::Findings,
     line_set::LineSet,
+    metadata::check_stored_rules,
     readers::{Readers, check::ReaderCheck},
 };
 use crate::event::{AggregateDescriptor, EventDescriptor};
@@ -414,10 +415,17 @@ impl Run<'_> {
             self.problems.extend(conflicts.into_iter().chain(omissions));
             return Ok(());
         }
+        // The command that resolves an omission also updates the redaction rules.
+        let is_complete = omissions.is_empty();
         self.problems.extend(omissions);
-        for (file, _) in files.iter().zip(&stored).filter(|(file, stored)| stored.as_ref() != Ok(file)) {
+        for (file, stored) in files.iter().zip(&stored).filter(|(file, stored)| stored.as_ref() != Ok(file)) {
             if options.add_missing {
                 file.write()?;
+            } else if is_complete
+                && let Ok(stored) = stored
+                && let Some(problem) = check_stored_rules(descriptors, stored, file)
+            {
+                self.problems.push(problem);
             } else {
                 let name = &file.event_type;
                 self.notes.push(format!("the lock file of `{name}` is outdated; run `OUTBOX_LOCK=add cargo test`"));

@@ -15,7 +15,7 @@ use outbox_test_support::{
 };
 use serde_json::{Value, json};
 
-use super::LockDir;
+use super::{LockDir, assert_contains};
 
 async fn export(locks: &LockDir) -> Value {
     let (code, output) = run_cli(&["schema", "asyncapi", "--schemas", locks.path().to_str().unwrap()]).await;
@@ -27,6 +27,9 @@ async fn export(locks: &LockDir) -> Value {
 fn changed_metadata_passes_and_is_refreshed_on_request() {
     let locks = LockDir::new();
     locks.add("undocumented");
+    let undocumented = locks.read("locked.posted.json");
+    locks.add("documented");
+    locks.replace("locked.posted.json", "A note was posted.", "A note.");
     let before = locks.read("locked.posted.json");
     let notes = locks.check("documented").unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(notes, ["the lock file of `locked.posted` is outdated; run `OUTBOX_LOCK=add cargo test`"]);
@@ -35,7 +38,22 @@ fn changed_metadata_passes_and_is_refreshed_on_request() {
     locks.add("documented");
     assert!(locks.check("documented").unwrap().is_empty());
     locks.lock().accept("locked.posted").check_events(super::events_in("undocumented")).unwrap();
-    assert_eq!(locks.read("locked.posted.json").replace("    \"x-accepted-changes\": 1,\n", ""), before);
+    assert_eq!(locks.read("locked.posted.json").replace("    \"x-accepted-changes\": 1,\n", ""), undocumented);
+}
+
+#[test]
+fn new_redaction_rule_fails_until_it_is_locked() {
+    let locks = LockDir::new();
+    locks.add("undocumented");
+    let before = locks.read("locked.posted.json");
+    assert_contains(
+        &locks.problem("documented"),
+        "`locked.posted` redacts `author`, but its lock file does not; run `OUTBOX_LOCK=add cargo test`",
+    );
+    assert_eq!(locks.read("locked.posted.json"), before);
+
+    locks.add("documented");
+    assert!(locks.check("documented").unwrap().is_empty());
 }
 
 #[tokio::test]
