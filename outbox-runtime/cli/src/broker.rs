@@ -38,9 +38,9 @@ pub(super) struct BrokerArgs {
     /// Send the CloudEvents attributes in the body instead of in headers; implied by --webhook-secret
     #[arg(long, env = "OUTBOX_STRUCTURED")]
     pub(super) structured: bool,
-    /// Number of Redis replicas that must confirm each event
-    #[arg(long, value_name = "COUNT", env = "OUTBOX_MIN_REPLICAS", default_value_t = 0)]
-    pub(super) min_replicas: usize,
+    /// Redis replicas that must confirm each event; defaults to 1 with Sentinel or Cluster
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MIN_REPLICAS")]
+    pub(super) min_replicas: Option<usize>,
     /// PEM file with the certificate authority of the broker
     #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CA")]
     pub(super) tls_ca: Option<PathBuf>,
@@ -87,7 +87,7 @@ pub(super) async fn publisher(
     if args.destination.is_some() && is_webhook {
         return Err("--destination does not apply to a webhook; put the path in the URL".into());
     }
-    if args.min_replicas > 0 && !scheme.starts_with("redis") {
+    if args.min_replicas.is_some_and(|count| count > 0) && !scheme.starts_with("redis") {
         return Err("--min-replicas requires a Redis URL".into());
     }
     let named = registered.iter().find(|(name, _)| name == to).map(|(_, publisher)| publisher.clone());
@@ -257,7 +257,11 @@ fn redis_publisher(
     connector: impl Into<outbox_brokers::RedisConnector>,
     args: &BrokerArgs,
 ) -> outbox_brokers::RedisPublisher {
-    outbox_brokers::RedisPublisher::new(connector).min_replicas(args.min_replicas)
+    let publisher = outbox_brokers::RedisPublisher::new(connector);
+    match args.min_replicas {
+        Some(count) => publisher.min_replicas(count),
+        None => publisher,
+    }
 }
 
 /// Parses `redis[s]+cluster://[user:password@]host:port[,host:port]`, or the same with `+sentinel` and `/SERVICE`.

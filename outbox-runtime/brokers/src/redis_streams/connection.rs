@@ -46,6 +46,11 @@ impl RedisConnector {
         Ok(Self { deployment: Deployment::Cluster(Arc::new(client)) })
     }
 
+    /// Returns whether the deployment can replace its primary.
+    pub(super) fn has_failover(&self) -> bool {
+        !matches!(self.deployment, Deployment::Server(_))
+    }
+
     /// Connects within `timeout`. Each request on the connection is limited to `response_timeout`.
     pub(super) async fn connect(&self, timeout: Duration, response_timeout: Duration) -> RedisResult<Connection> {
         // Boxed to keep the futures of publishing and reading small.

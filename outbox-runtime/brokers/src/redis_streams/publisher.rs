@@ -35,9 +35,8 @@ const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 ///
 /// Up to 100 waiting events of one aggregate are added in one `MULTI` transaction, unless an ACL denies it.
 ///
-/// By default, an event is acknowledged once it is in the server's memory, so a crash or failover can lose it.
-/// Configure `appendfsync always` to wait for the disk, and [`min_replicas`](Self::min_replicas) to wait for
-/// replication.
+/// An event is acknowledged once it is in the memory of the server and of [`min_replicas`](Self::min_replicas)
+/// replicas, so a crash can lose it. Configure `appendfsync always` to wait for the disk.
 ///
 /// | Failure | [`PublishError`] |
 /// | --- | --- |
@@ -66,13 +65,16 @@ impl RedisPublisher {
     pub fn new(connector: impl Into<RedisConnector>) -> Self {
         #[cfg(feature = "redis-tls")]
         crate::tls::ensure_crypto_provider();
+        let connector: RedisConnector = connector.into();
+        // A replaced primary can accept writes for several seconds, and then discards them. No replica confirms those.
+        let min_replicas = usize::from(connector.has_failover());
         Self {
-            connector: connector.into(),
+            connector,
             connection: Arc::default(),
             stream: Address::default(),
             format: CloudEvents::default(),
             max_len: None,
-            min_replicas: 0,
+            min_replicas,
             max_message_size: DEFAULT_MAX_MESSAGE_SIZE,
         }
     }
@@ -123,9 +125,11 @@ impl RedisPublisher {
         self
     }
 
-    /// Sets how many replicas must confirm an event before it is acknowledged (`WAIT`). Defaults to 0.
+    /// Sets how many replicas must confirm an event before it is acknowledged (`WAIT`). Defaults to 1 with Sentinel
+    /// or Cluster, and to 0 for a single address.
     ///
-    /// With more than 0, at most 16 events or batches are in flight.
+    /// While too few replicas confirm, publishing fails with `Unavailable`, and each retry stores a duplicate. Set 0
+    /// for a cluster without replicas. With more than 0, at most 16 events or batches are in flight.
     pub fn min_replicas(mut self, count: usize) -> Self {
         self.min_replicas = count;
         self
@@ -209,7 +213,11 @@ impl RedisPublisher {
             _ => 0,
         };
         if confirmed < self.min_replicas {
-            let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
+            let reason = format!(
+                "only {confirmed} of {} replicas acknowledged the event; restore a replica, or lower `min_replicas` \
+                 (`--min-replicas`) if the primary is meant to have fewer",
+                self.min_replicas
+            );
             // Reconnect, because the replicas may be following a new primary.
             return Err(self.reconnect_after_error(&current, reason));
         }

@@ -62,14 +62,19 @@ async fn publish(publisher: &RedisPublisher, first: i64) {
 }
 
 /// Checks that one publisher and one consumer deliver events both before and after `disruption`.
-async fn assert_resumes(connector: RedisConnector, min_replicas: usize, disruption: LocalBoxFuture<'_, ()>) {
+///
+/// Without `min_replicas`, the publisher keeps its default.
+async fn assert_resumes(connector: RedisConnector, min_replicas: Option<usize>, disruption: LocalBoxFuture<'_, ()>) {
     let db = TestDb::new(Kind::Sqlite).await;
     let consumer = from_beginning(db.conn.clone(), "billing")
         .start_from(StartFrom::Beginning)
         .on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let task = tokio::spawn(consumer.run(RedisSource::new(connector.clone())));
-    let publisher = RedisPublisher::new(connector).min_replicas(min_replicas);
+    let mut publisher = RedisPublisher::new(connector);
+    if let Some(count) = min_replicas {
+        publisher = publisher.min_replicas(count);
+    }
     within(publish(&publisher, 1)).await;
     until(&mut status, |status| status.applied == 24).await;
     disruption.await;
@@ -108,7 +113,7 @@ async fn start_sentinel() -> ([Server; 3], RedisConnector) {
 #[ignore = "requires a broker"]
 async fn sentinel_replaces_a_killed_primary() {
     let (servers, connector) = start_sentinel().await;
-    assert_resumes(connector, 0, Box::pin(servers[0].kill())).await;
+    assert_resumes(connector, Some(0), Box::pin(servers[0].kill())).await;
 }
 
 #[stage(clusters)]
@@ -116,7 +121,7 @@ async fn sentinel_replaces_a_killed_primary() {
 #[ignore = "requires a broker"]
 async fn sentinel_replaces_a_frozen_primary() {
     let (servers, connector) = start_sentinel().await;
-    assert_resumes(connector, 0, Box::pin(async { servers[0].signal(Signal::STOP) })).await;
+    assert_resumes(connector, Some(0), Box::pin(async { servers[0].signal(Signal::STOP) })).await;
 }
 
 /// The former primary accepts writes until Sentinel demotes it, and then discards them.
@@ -129,7 +134,7 @@ async fn sentinel_replaces_a_running_primary_without_loss() {
         query::<()>(&sentinel, "SENTINEL FAILOVER outbox").await;
         wait_for_reply(&sentinel, "INFO sentinel", &format!("address=127.0.0.1:{}", replica.port)).await;
     };
-    assert_resumes(connector, 1, Box::pin(failover)).await;
+    assert_resumes(connector, None, Box::pin(failover)).await;
     let mut stored = 0;
     for partition in 0..32 {
         stored += query::<usize>(&replica, &format!("XLEN {{outbox}}:{partition}")).await;
@@ -172,7 +177,7 @@ async fn cluster_moves_the_slot() {
             query::<()>(node, &format!("CLUSTER SETSLOT {slot} NODE {to_id}")).await;
         }
     };
-    assert_resumes(connector, 0, Box::pin(migration)).await;
+    assert_resumes(connector, Some(0), Box::pin(migration)).await;
 }
 
 #[stage(clusters)]
@@ -187,5 +192,25 @@ async fn cluster_replaces_a_frozen_primary() {
         // No other primary could vote for the replica.
         query::<()>(&replica, "CLUSTER FAILOVER TAKEOVER").await;
     };
-    assert_resumes(connector, 0, Box::pin(failover)).await;
+    assert_resumes(connector, Some(0), Box::pin(failover)).await;
+}
+
+#[stage(clusters)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn cluster_publisher_waits_for_a_replica_by_default() {
+    let ([_primary, replica], [primary_id, _], connector) = start_cluster().await;
+    let publisher = RedisPublisher::new(connector);
+    let unconfirmed = event("a", 1);
+    // An attempt can also fail with a timeout.
+    within(Box::pin(async {
+        while !format!("{:?}", publisher.publish(&unconfirmed).await.unwrap_err()).contains("lower `min_replicas`") {
+            sleep(POLL_INTERVAL).await;
+        }
+    }))
+    .await;
+
+    query::<()>(&replica, &format!("CLUSTER REPLICATE {primary_id}")).await;
+    wait_for_reply(&replica, "INFO replication", "master_link_status:up").await;
+    within(publish(&publisher, 1)).await;
 }
