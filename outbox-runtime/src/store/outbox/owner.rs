@@ -129,6 +129,15 @@ pub(crate) async fn compare_name(db: &DatabaseConnection, outbox_name: &str) -> 
         .map(|name| other_name(name.as_deref(), Some(outbox_name))))
 }
 
+/// Returns the ID of a relay whose lease on a lane has not expired.
+pub(crate) async fn find_lease_holder(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let now = dialect.now();
+    let sql =
+        format!("SELECT claimed_by FROM outbox_lanes WHERE claimed_by IS NOT NULL AND claim_until > {now} LIMIT 1");
+    autocommit::fetch_optional::<String>(db, &dialect.statement(sql, [])).await
+}
+
 /// Returns the statement that records a change to the whole outbox.
 pub(crate) fn audit_statement(dialect: Dialect, fields: [&str; 3]) -> Statement {
     audit_entry(dialect, Uuid::nil(), fields).build("")

@@ -24,6 +24,7 @@ use super::{
 use crate::brokers::server::Server;
 
 const PENDING: &str = "SELECT count(*) FROM outbox_pending";
+const CLAIMED_LANES: &str = "SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL";
 
 async fn outbox() -> TestDb {
     let db = TestDb::new(Kind::Sqlite).await;
@@ -151,6 +152,7 @@ async fn emptied_redis_is_refused_until_the_owner_is_reset(db: TestDb) {
     until_refused(&relay).await;
     assert_eq!(pending(&db).await, 20);
 
+    db.until(CLAIMED_LANES, 0).await;
     admin::unstable::reset_owner(&db.conn, Audit::new("ada", "Redis lost its data")).await.unwrap();
     db.until(PENDING, 0).await;
     receive(&redis, 20).await;
@@ -280,6 +282,7 @@ async fn relay_with_a_changed_webhook_path_stands_by_until_the_owner_is_reset() 
     drop(within(relay.status().wait_for(|status| status.lanes == 0)).await.unwrap());
     assert_eq!(finding(&db, "identity is not the recorded one").await.unwrap().severity, Severity::Problem);
 
+    db.until(CLAIMED_LANES, 0).await;
     admin::unstable::reset_owner(&db.conn, Audit::new("ada", "new URL")).await.unwrap();
     publish_one(&db).await;
     assert_eq!(receiver.requests().len(), 1);

@@ -639,6 +639,23 @@ async fn relay_of_another_service_is_refused(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn owner_is_not_reset_while_a_relay_publishes(db: TestDb) {
+    let audit = || Audit::new("ada", "Kafka");
+    let relay = long_lease_relay(&db.conn, To("NATS", None)).start().await.unwrap();
+    drop(within(relay.status().wait_for(|status| status.lanes > 0)).await.unwrap());
+    let result = admin::unstable::reset_owner(&db.conn, audit()).await;
+    assert_error!(result, Err(AdminError::Refused), "publishes this outbox");
+    assert!(refusal(&db, To("Kafka", None), None).await.is_some());
+
+    relay.stop().await.unwrap();
+    // A crashed relay leaves expired leases.
+    let past = if db.kind == Kind::Sqlite { "1" } else { "'2020-01-01 00:00:00'" };
+    db.run(&format!("UPDATE outbox_lanes SET claimed_by = 'crashed', claim_until = {past}")).await;
+    admin::unstable::reset_owner(&db.conn, audit()).await.unwrap();
+    assert_eq!(refusal(&db, To("Kafka", None), None).await, None);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn stopped_relay_keeps_its_outbox_until_the_owner_is_reset(db: TestDb) {
     // A publisher that does not report its broker neither sets nor clears that of the owner.
     assert_eq!(refusal(&db, Recorder::new(), None).await, None);
