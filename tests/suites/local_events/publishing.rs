@@ -5,6 +5,7 @@ use outbox_runtime::{
         self, AdminError,
         repair::{Change, EventRepair, Target},
     },
+    aggregate::with_tenant,
     event::{LOCAL_EVENT, TENANT_HEADER},
     prelude::*,
     replay::{Replay, Selection},
@@ -20,7 +21,7 @@ use outbox_test_support::{
 };
 use serde_json::json;
 
-use crate::fixture::{Paid, ResetRequested, SECRET, paid, record_paid_as_local, reset, save};
+use crate::fixture::{Paid, Patron, ResetRequested, SECRET, paid, record_paid_as_local, reset, save};
 
 async fn start_relay(db: &TestDb) -> (Relay, RecordingPublisher) {
     let broker = RecordingPublisher::new();
@@ -132,6 +133,57 @@ async fn debezium_is_refused_in_both_orders(db: TestDb) {
     let error = Service::builder(db.conn.clone()).without_relay().start().await.unwrap_err();
     assert!(format!("{error:?}").contains("Debezium would publish"), "{error:?}");
     assert_eq!(db.rows("outbox_local_types").await, 0);
+}
+
+/// Does what `outbox debezium enable` does in a program without local types.
+async fn enable_debezium(db: &TestDb) {
+    db.run("DELETE FROM outbox_local_types; UPDATE outbox_meta SET debezium_slot = 'shop'").await;
+    db.run(
+        "CREATE TRIGGER outbox_skip_queue BEFORE INSERT ON outbox_pending
+         FOR EACH ROW EXECUTE FUNCTION outbox_skip_queue()",
+    )
+    .await;
+}
+
+/// One event, one sequence and several sequences each have their own statement.
+const BATCHES: [&[i64]; 3] = [&[1], &[1, 1], &[1, 2]];
+
+fn resets(ids: &[i64]) -> Vec<(i64, ResetRequested)> {
+    ids.iter().map(|&id| (id, reset())).collect()
+}
+
+#[databases(postgres)]
+async fn local_event_cannot_be_saved_with_debezium_even_if_the_error_is_ignored(db: TestDb) {
+    enable_debezium(&db).await;
+    for ids in BATCHES {
+        let tx = db.begin().await;
+        let error = with_tenant("acme", async { Patron::append_all(&tx, resets(ids)).await }).await.unwrap_err();
+        assert!(format!("{error:?}").contains("Debezium would publish"), "{error:?}");
+        let _ = tx.commit().await;
+    }
+    let ignoring = transact(&db.conn, async |tx| {
+        let error = with_tenant("acme", async { Patron::append(tx, 1, reset()).await }).await.unwrap_err();
+        assert!(format!("{error:?}").contains("Debezium would publish"), "{error:?}");
+        anyhow::Ok(())
+    });
+    assert!(ignoring.await.is_err());
+    assert_eq!(db.rows("outbox_events").await, 0);
+
+    save(&db, paid()).await;
+    assert_eq!((db.rows("outbox_events").await, db.rows("outbox_pending").await), (1, 0));
+}
+
+#[databases(postgres)]
+async fn batches_of_local_events_are_numbered_and_queued_without_debezium(db: TestDb) {
+    let tx = db.begin().await;
+    let mut numbers = Vec::new();
+    for ids in BATCHES {
+        let stored = with_tenant("acme", async { Patron::append_all(&tx, resets(ids)).await }).await.unwrap();
+        numbers.extend(stored.iter().map(|event| event.aggregate_sequence));
+    }
+    tx.commit().await.unwrap();
+    assert_eq!(numbers, [1, 2, 3, 4, 1]);
+    assert_eq!(db.rows("outbox_pending").await, 5);
 }
 
 #[tokio::test]

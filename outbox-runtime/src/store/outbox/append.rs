@@ -34,7 +34,7 @@ use crate::{
         dialect::mysql::{BINARY, UUID},
         mysql_number,
     },
-    event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, with_tenant_prefix},
+    event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, local::LOCAL_HEADER, with_tenant_prefix},
 };
 
 pub(super) const INSERT_SEQUENCE: &str =
@@ -78,8 +78,20 @@ impl NewEvent {
         self.sequence_name == other.sequence_name && self.sequence_id() == other.sequence_id()
     }
 
+    fn is_local(&self) -> bool {
+        self.headers.contains_key(LOCAL_HEADER)
+    }
+
     fn missing_sequence(&self) -> DbErr {
         unexpected_result(format!("no sequence number for event {}", self.event_id))
+    }
+
+    fn refused_with_debezium(&self) -> DbErr {
+        DbErr::Custom(format!(
+            "Debezium would publish the payloads of the local event type `{}`; stop the connector, run \
+             `outbox debezium disable` and publish with a relay",
+            self.event_type
+        ))
     }
 }
 
@@ -107,6 +119,8 @@ fn unexpected_result(problem: impl std::fmt::Display) -> DbErr {
 ///
 /// Each aggregate's sequence row stays locked until the transaction ends. Sequence order is therefore commit order, and
 /// a rollback leaves no gap (INV-1, INV-2).
+///
+/// Fails if an event is local and Debezium publishes the log. The caller must roll back after any error.
 pub(crate) async fn append(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
     match (dialect_of(tx)?, events) {
         (_, []) => Ok(Vec::new()),
@@ -212,12 +226,36 @@ fn jsonb_text(value: &impl Serialize) -> Result<String, DbErr> {
     String::from_utf8(serializer.into_inner()).map_err(|error| DbErr::Json(error.to_string()))
 }
 
+/// The two texts of a PostgreSQL statement that appends events.
+///
+/// Debezium would publish the payload of a local event, and a process that only saves has no startup check. In that mode,
+/// a trigger discards the pending rows. The text for local events detects this without another round trip or privilege.
+struct AppendSql {
+    ordinary: String,
+    /// Returns no rows if the events were not queued.
+    local: String,
+}
+
+impl AppendSql {
+    /// `ctes` receives the `RETURNING` clause of its `queue`.
+    fn new(ctes: fn(&str) -> String, select: &str) -> Self {
+        Self {
+            ordinary: format!("WITH {} {select}", ctes("")),
+            local: format!("WITH {} {select} WHERE EXISTS (SELECT FROM queue)", ctes(" RETURNING 1")),
+        }
+    }
+
+    fn text(&self, has_local_event: bool) -> &str {
+        if has_local_event { &self.local } else { &self.ordinary }
+    }
+}
+
 /// Returns the CTEs that append a single event. All three PostgreSQL statements have the same order of parameters.
 ///
 /// The sequence row is locked before a position is drawn, so an aggregate's positions follow its sequence. If
 /// `outbox_meta` is empty, the statement fails on a null value. The log is written before the queue because
 /// [`is_duplicate_event`] recognizes the log's constraint.
-fn append_one_sql() -> String {
+fn append_one_sql(returning: &str) -> String {
     let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
         std::array::from_fn(|index| format!("${}", index + 1));
     format!(
@@ -236,7 +274,7 @@ seq AS (
   RETURNING event_id
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id)
-  SELECT ({hash}::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log
+  SELECT ({hash}::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log{returning}
 )"
     )
 }
@@ -258,13 +296,15 @@ fn append_one_values(event: &NewEvent) -> Result<[Value; 11], DbErr> {
 }
 
 async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
-    static SQL: LazyLock<String> = LazyLock::new(|| format!("WITH {} SELECT last_sequence FROM seq", append_one_sql()));
-    let row = tx.query_one_raw(Dialect::Postgres.statement(SQL.as_str(), append_one_values(event)?)).await?;
-    row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
+    static SQL: LazyLock<AppendSql> = LazyLock::new(|| AppendSql::new(append_one_sql, "SELECT last_sequence FROM seq"));
+    let is_local = event.is_local();
+    let row = tx.query_one_raw(Dialect::Postgres.statement(SQL.text(is_local), append_one_values(event)?)).await?;
+    let row = row.ok_or_else(|| if is_local { event.refused_with_debezium() } else { event.missing_sequence() })?;
+    row.try_get("", "last_sequence").map_err(unexpected_result)
 }
 
 /// Like [`append_one_sql`], for several events of one sequence. Avoids the grouping and joins of [`append_sql`].
-fn append_to_sequence_sql() -> String {
+fn append_to_sequence_sql(returning: &str) -> String {
     let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
         std::array::from_fn(|index| format!("${}", index + 1));
     format!(
@@ -286,13 +326,14 @@ seq AS (
   RETURNING event_id, aggregate_sequence
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id)
-  SELECT ({hash}::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log ORDER BY aggregate_sequence
+  SELECT ({hash}::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id FROM log ORDER BY aggregate_sequence\
+  {returning}
 )"
     )
 }
 
 /// Like [`append_one_sql`], for any number of sequences. Locks the sequence rows in key order to avoid deadlocks.
-fn append_sql() -> String {
+fn append_sql(returning: &str) -> String {
     let [id, name, aggregate, aggregate_id, hash, event_type, version, payload, headers, time, sequence_id] =
         std::array::from_fn(|index| format!("${}", index + 1));
     format!(
@@ -323,25 +364,25 @@ input AS (
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id)
   SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id
-  FROM log JOIN input i USING (event_id) ORDER BY i.ord
+  FROM log JOIN input i USING (event_id) ORDER BY i.ord{returning}
 )"
     )
 }
 
-fn append_statement(events: &[NewEvent]) -> Result<Statement, DbErr> {
+fn append_statement(events: &[NewEvent], has_local_event: bool) -> Result<Statement, DbErr> {
     const SELECT: &str = "SELECT event_id, aggregate_sequence FROM log";
-    static ONE_SEQUENCE: LazyLock<String> = LazyLock::new(|| format!("WITH {} {SELECT}", append_to_sequence_sql()));
-    static ANY_SEQUENCES: LazyLock<String> = LazyLock::new(|| format!("WITH {} {SELECT}", append_sql()));
+    static ONE_SEQUENCE: LazyLock<AppendSql> = LazyLock::new(|| AppendSql::new(append_to_sequence_sql, SELECT));
+    static ANY_SEQUENCES: LazyLock<AppendSql> = LazyLock::new(|| AppendSql::new(append_sql, SELECT));
     let dialect = Dialect::Postgres;
     let (sql, name, hash, sequence_id) = match events {
         [first, rest @ ..] if rest.iter().all(|event| event.has_same_sequence(first)) => (
-            ONE_SEQUENCE.as_str(),
+            ONE_SEQUENCE.text(has_local_event),
             Value::from(first.sequence_name),
             Value::from(first.lane_hash()),
             Value::from(first.sequence_id().into_owned()),
         ),
         _ => (
-            ANY_SEQUENCES.as_str(),
+            ANY_SEQUENCES.text(has_local_event),
             dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
             dialect.list(events.iter().map(NewEvent::lane_hash)),
             dialect.list(events.iter().map(|event| event.sequence_id().into_owned())),
@@ -364,8 +405,15 @@ fn append_statement(events: &[NewEvent]) -> Result<Statement, DbErr> {
 }
 
 async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+    let local = events.iter().find(|event| event.is_local());
+    let rows = tx.query_all_raw(append_statement(events, local.is_some())?).await?;
+    if let Some(event) = local
+        && rows.is_empty()
+    {
+        return Err(event.refused_with_debezium());
+    }
     let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
-    for row in tx.query_all_raw(append_statement(events)?).await? {
+    for row in rows {
         let event_id = row.try_get("", "event_id").map_err(unexpected_result)?;
         sequences.insert(event_id, row.try_get("", "aggregate_sequence").map_err(unexpected_result)?);
     }

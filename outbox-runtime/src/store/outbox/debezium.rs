@@ -68,6 +68,11 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         tx.query_one_raw(statement).await.map(|row| row.is_some())
     };
     let is_intact = exists(&intact_publication("$1")).await?;
+    // An event that has committed since the scan is still pending, unless a relay has already published its marker.
+    let pending_local = format!(
+        "SELECT FROM outbox_pending JOIN outbox_events e USING (event_id)
+         WHERE e.headers -> '{LOCAL_HEADER}' IS NOT NULL"
+    );
     let obstacle = match &current {
         Some(current) if current != slot => Some(Obstacle::OtherSlot(current.clone())),
         None if !is_intact && exists("SELECT FROM pg_replication_slots WHERE slot_name = $1").await? => {
@@ -76,7 +81,9 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         _ if exists("SELECT FROM outbox_subscriptions UNION ALL SELECT FROM outbox_fanout").await? => {
             Some(Obstacle::Subscriptions)
         }
-        _ if exists("SELECT FROM outbox_local_types").await? => Some(Obstacle::LocalTypes),
+        _ if exists("SELECT FROM outbox_local_types").await? || exists(&pending_local).await? => {
+            Some(Obstacle::LocalTypes)
+        }
         _ if exists("SELECT FROM outbox_holds").await? => Some(Obstacle::HeldEvents),
         _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };

@@ -27,7 +27,7 @@ use outbox_test_support::{
     },
     publisher::{Failing, Recorder},
     relay::{fast_relay, hold_for_an_hour, long_lease_relay, pending, save_orders},
-    wait::within,
+    wait::{wait_until_blocked, within},
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 
@@ -171,4 +171,17 @@ async fn local_types_and_events_of_another_program_prevent_the_mode(db: TestDb) 
     db.run("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await;
     db.run(r#"UPDATE outbox_events SET headers = '{"outbox-local": "true"}'"#).await;
     assert_error!(debezium::enable(&db.conn, "shop").await, Err(AdminError::Refused), "local event types");
+}
+
+#[databases(postgres)]
+async fn local_event_that_commits_while_the_mode_is_being_enabled_prevents_it(db: TestDb) {
+    let tx = db.begin().await;
+    tx.execute_unprepared("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await.unwrap();
+    tx.execute_unprepared(r#"UPDATE outbox_events SET headers = '{"outbox-local": "true"}'"#).await.unwrap();
+    let commit = async {
+        wait_until_blocked(&db).await;
+        tx.commit().await.unwrap();
+    };
+    let (enabled, ()) = tokio::join!(debezium::enable(&db.conn, "shop"), commit);
+    assert_error!(enabled, Err(AdminError::Refused), "local event types");
 }
