@@ -30,6 +30,7 @@ use super::{
     outgoing::Outgoing,
     root::{Aggregate, AnyRoot, adopt},
     save::{Save, SaveFuture, Saved, delete_root, save_root},
+    save_transaction::check_cancel_safe,
     state::Loaded,
     transact::{Attempts, FromTxError, TxPolicy},
 };
@@ -239,6 +240,8 @@ async fn modify_once(
     call: &mut dyn AnyCall,
 ) -> Result<Saved<()>, ModifyError<()>> {
     let aggregate = lookup.table.aggregate;
+    // The save would check this too late, because cancelling the load can already hang the connection.
+    check_cancel_safe(aggregate, tx)?;
     let loaded = lookup.lock(tx).await?.pop().ok_or(LoadError::NotFound { aggregate })?;
     let root = call.run(loaded)?.ok_or(ModifyError::Rejected(()))?;
     let result = match operation {

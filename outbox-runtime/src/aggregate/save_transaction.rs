@@ -121,6 +121,19 @@ impl From<SaveError> for SaveFailure {
     }
 }
 
+/// Fails if `db` is a plain transaction on MySQL.
+pub(super) fn check_cancel_safe(aggregate: &'static str, db: ConnectionKind<'_>) -> Result<(), SaveError> {
+    match db {
+        ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
+            Err(SaveError::Refused(format!(
+                "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on \
+                MySQL and MariaDB; use `transact`"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Runs `work` atomically on `db` and arranges for relays to be woken if it appends events.
 pub(super) async fn run<T, F>(
     aggregate: &'static str,
@@ -131,14 +144,9 @@ pub(super) async fn run<T, F>(
 where
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
+    check_cancel_safe(aggregate, db)?;
     match db {
         ConnectionKind::Pool(db) => run_in_new_transaction(aggregate, db, &events, work).await,
-        ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
-            Err(SaveError::Refused(format!(
-                "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on \
-                MySQL and MariaDB; use `transact`"
-            )))
-        }
         ConnectionKind::Transaction(tx) | ConnectionKind::NotCancelSafe(tx) => {
             let section = AtomicSection::begin_unguarded(tx).await;
             let value =

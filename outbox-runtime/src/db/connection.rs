@@ -93,7 +93,7 @@ pub trait OutboxTransaction: OutboxConnection {}
     label = "expected `Tx`",
     note = "only a `Tx` refuses to commit if the root is not saved: use `transact(&db, async |tx| …)`, and pass `tx`, \
             not `&tx`",
-    note = "to change one root on a pool or a `DatabaseTransaction`, use `modify`",
+    note = "to change one root on a pool or, except on MySQL, a `DatabaseTransaction`, use `modify`",
     note = "to show a root without changing it, use `read`, which takes no lock"
 )]
 pub trait IsTx: sealed::Sealed + Sync {

@@ -194,6 +194,18 @@ async fn joins_the_transaction_and_returns_the_value_of_the_method(db: TestDb) {
     assert_eq!(db.stored("accounts").await, [1, 4, 4, 1]);
 }
 
+#[databases(mariadb)]
+async fn plain_mysql_transaction_is_refused_before_the_row_is_locked(db: TestDb) {
+    open_account(&db).await;
+    let calls = AtomicUsize::new(0);
+    let tx = db.begin().await;
+    let refused = Account::modify(&tx, 1, counted_credit(&calls)).await;
+    assert!(matches!(refused, Err(ModifyError::Save(SaveError::Refused(_)))), "{refused:?}");
+    assert_eq!(calls.load(Ordering::SeqCst), 0);
+    db.run("SELECT 1 FROM accounts FOR UPDATE NOWAIT").await;
+    tx.rollback().await.unwrap();
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn rejection_and_conflict_leave_the_transaction_usable(db: TestDb) {
     open_account(&db).await;
