@@ -4,7 +4,7 @@
 //! then. The closure of `emit_with` therefore receives the row as it was at the call, so that later changes do not
 //! alter an earlier event.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use chrono::{DateTime, SubsecRound as _, Utc};
 use serde_json::Value;
@@ -277,9 +277,27 @@ impl PendingTimer {
 pub(super) struct Queue {
     pub(super) events: Vec<PendingEvent>,
     pub(super) timers: Vec<PendingTimer>,
+    /// The names in `timers`, so that a new name needs no search.
+    timer_names: BTreeSet<String>,
 }
 
 impl Queue {
+    /// Adds `timer` at the end, and removes an earlier one of the same name.
+    pub(super) fn push_timer(&mut self, timer: PendingTimer) {
+        if !self.timer_names.insert(timer.name.clone())
+            && let Some(index) = self.timers.iter().rposition(|other| other.name == timer.name)
+        {
+            self.timers.remove(index);
+        }
+        self.timers.push(timer);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.events.clear();
+        self.timers.clear();
+        self.timer_names.clear();
+    }
+
     pub(super) fn all_events(&self) -> impl Iterator<Item = &PendingEvent> {
         self.events.iter().chain(self.timers.iter().filter_map(PendingTimer::event))
     }
@@ -308,5 +326,23 @@ impl Queue {
             }
         }
         self.all_events().try_for_each(|event| event.check(aggregate, placeholders))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PendingTimer, Queue};
+
+    #[test]
+    fn replaced_timer_moves_to_the_end() {
+        let mut queue = Queue::default();
+        for _ in 0..2 {
+            for name in ["a", "b", "c", "a", "d", "c", "c"] {
+                queue.push_timer(PendingTimer::cancelled(name));
+            }
+            assert_eq!(queue.timers.iter().map(PendingTimer::name).collect::<Vec<_>>(), ["b", "a", "d", "c"]);
+            queue.clear();
+            assert!(queue.timer_names.is_empty());
+        }
     }
 }

@@ -201,8 +201,7 @@ impl State {
 
     pub(super) fn push_timer(&mut self, timer: PendingTimer) {
         self.is_timer_last = true;
-        self.queue.timers.retain(|other| other.name() != timer.name());
-        self.queue.timers.push(timer);
+        self.queue.push_timer(timer);
         self.block_commit();
     }
 
@@ -231,8 +230,7 @@ impl State {
 
     /// Removes all unsaved events and timers.
     pub fn clear(&mut self) {
-        self.queue.events.clear();
-        self.queue.timers.clear();
+        self.queue.clear();
         // A clone that has the same events must still be saved or discarded.
         let blockers = self.blockers.drain(..).chain(self.drop_blockers.drain(..));
         blockers.filter_map(Arc::into_inner).for_each(|blocker| blocker.release());
