@@ -228,8 +228,8 @@ fn jsonb_text(value: &impl Serialize) -> Result<String, DbErr> {
 
 /// The two texts of a PostgreSQL statement that appends events.
 ///
-/// Debezium would publish the payload of a local event, and a process that only saves has no startup check. In that mode,
-/// a trigger discards the pending rows. The text for local events detects this without another round trip or privilege.
+/// Debezium would publish the payload of a local event, and a process that only saves has no startup check. In that
+/// mode, a trigger discards the pending rows. The text for local events detects this without another round trip.
 struct AppendSql {
     ordinary: String,
     /// Returns no rows if the events were not queued.
