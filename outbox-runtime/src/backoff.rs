@@ -88,7 +88,7 @@ impl FailureBackoff {
 /// | Used by | Attempts | Delays | The attempts last |
 /// | --- | --- | --- | --- |
 /// | A consumer | 27 | 1 second to 1 hour | About twelve hours |
-/// | A relay, or a consumer for an [erased](crate::Delivery::is_erased) event | 8 | 1 second to 5 minutes | Two to five minutes |
+/// | A relay | 8 | 1 second to 5 minutes | Two to five minutes |
 ///
 /// Retry times are stored in the database and use its clock, so they survive a restart.
 ///
@@ -137,8 +137,8 @@ impl RetryPolicy {
     /// the list early, or repeat its last delay. An empty list means a single attempt.
     ///
     /// An [unordered](crate::consumer::ConsumerBuilder::unordered) consumer keeps to this schedule, and makes no extra
-    /// attempt when it starts. The list does not apply to [erased](crate::Delivery::is_erased) events or to
-    /// [outages](crate::consumer::unavailable), which keep the [`backoff`](Self::backoff).
+    /// attempt when it starts. The list does not apply to [outages](crate::consumer::unavailable), which keep the
+    /// [`backoff`](Self::backoff).
     ///
     /// ```
     /// use std::time::Duration;
@@ -162,11 +162,6 @@ impl RetryPolicy {
     pub(crate) fn for_consumer(&self) -> Self {
         let max_delay = self.max_delay.unwrap_or(Duration::from_hours(1));
         self.clone().max_attempts(self.attempts_or(27)).backoff(self.min_delay, max_delay)
-    }
-
-    /// Returns the policy for an erased event. Hours of retries would delay the erasure's marker.
-    pub(crate) fn for_erased(&self) -> Self {
-        Self { listed: None, ..*self }
     }
 
     fn attempts_or(&self, default: u32) -> u32 {
@@ -291,8 +286,6 @@ mod tests {
             }
         }
         assert_ne!(delays(&policy), delays(&policy));
-        let erased = delays(&policy.for_erased());
-        assert!(erased.len() == 7 && erased.iter().sum::<Duration>() < Duration::from_mins(5), "{erased:?}");
         assert_eq!(delays(&policy.delays([Duration::ZERO, Duration::MAX])), [Duration::ZERO, TEN_YEARS]);
         Ok(())
     }

@@ -918,7 +918,7 @@ impl<K: 'static> ConsumerBuilder<K> {
     }
 
     /// Sets how a failed event is retried before it is quarantined. Defaults to 27 attempts over about twelve hours,
-    /// with delays from 1 second to 1 hour. An [erased](Delivery::is_erased) event gets 8 attempts by default.
+    /// with delays from 1 second to 1 hour.
     ///
     /// A starting instance also tries each failing event at once, so that a deployed fix needs no repair. If that
     /// fails, it counts as no attempt, and the event keeps its retry time. An [unordered](Self::unordered) consumer

@@ -2,6 +2,9 @@
 //!
 //! An erased event is omitted if a handler rejects it, so that it cannot delay the erasure's marker. A default
 //! projection halts instead, because its later events may need the rows.
+//!
+//! A plain error may be a rejection or a temporary failure. A consumer cannot be rebuilt, so it uses all its attempts
+//! before it omits the event. The marker waits meanwhile, which the erasure's report shows.
 
 use std::{error::Error, io, time::Duration};
 
@@ -48,7 +51,7 @@ pub(crate) async fn rejection(
         _ if config.keeps_feed_order() && !matches!(failed.failure, Failure::Decode(_)) => None,
         // Other projections repeat the attempt in place, because parking would delay a rebuild and reorder its events.
         Some(Rejection::IfRepeated) if !config.is_projection() => {
-            config.retries.for_erased().delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
+            config.retries.for_consumer().delay_after(failed.info.attempt).is_none().then_some(Rejection::Final)
         }
         other => other,
     };

@@ -641,8 +641,7 @@ impl<'a> InboxTx<'a> {
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
     async fn first_attempt(self, ready: ReadyEvent, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
         let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
-        let circumstances = Circumstances { is_erased: ready.event.is_erased(), ..Circumstances::default() };
-        let mut state = park_state_after(&failed.failure, 1, circumstances, &self.instance.config);
+        let mut state = park_state_after(&failed.failure, 1, Circumstances::default(), &self.instance.config);
         if self.may_give_up && state.reason == ParkReason::Quarantined {
             return Ok(Plan::GiveUp(ready));
         }
@@ -783,7 +782,7 @@ impl<'a> InboxTx<'a> {
         let via = if entry.is_late { ReadyVia::Late } else { ReadyVia::Parked };
         let size = envelope.memory_size();
         let early_by = entry.due_in.filter(|delay| !delay.is_zero() && entry.reason == Some(ParkReason::Failing));
-        let circumstances = Circumstances { age: entry.age, early_by, is_erased: envelope.is_erased() };
+        let circumstances = Circumstances { age: entry.age, early_by };
         let event = Arc::new(envelope);
         let precedes_first = self.precedes_first(&key_of(&event), entry.sequence).await?;
         let ready = ReadyEvent { event, attempt, position, via, precedes_first, is_unhandled: false };

@@ -39,7 +39,6 @@ use crate::{
         types::{Abort, AttemptError, AttemptInfo, FailedAttempt, Failure, PriorAttempt},
     },
     db::{self, ConnectionPermit, PROBE, StoreError},
-    event::ErrorKind,
     store::inbox::{ParkReason, ParkState},
     telemetry::chain,
 };
@@ -428,14 +427,13 @@ pub(crate) struct Circumstances {
     pub(crate) age: Duration,
     /// The remaining backoff, if the attempt preceded the event's retry time.
     pub(crate) early_by: Option<Duration>,
-    pub(crate) is_erased: bool,
 }
 
 /// Returns the state in which to park an event after the given attempt failed.
 pub(crate) fn park_state_after(
     failure: &Failure,
     attempt: u32,
-    Circumstances { age, early_by, is_erased }: Circumstances,
+    Circumstances { age, early_by }: Circumstances,
     config: &Config,
 ) -> ParkState {
     if let Some(requested) = failure.outage_delay() {
@@ -449,9 +447,6 @@ pub(crate) fn park_state_after(
     let delay = if config.retries_forever() {
         // A quarantine would free no other event, and would need an operator even after the cause has ended.
         Some(config.retries.bounded(config.retries.delay_forever(attempt).min(MAX_OUTAGE_DELAY)))
-    } else if is_erased && error.kind() != Some(ErrorKind::ExternalCall) {
-        // A failed call never omits its event, so fewer retries would not let the erasure's marker follow sooner.
-        config.retries.for_erased().delay_after(attempt)
     } else {
         config.retries.for_consumer().delay_after(attempt)
     };
@@ -506,14 +501,6 @@ mod tests {
         let failure = Failure::Handler("failed".into());
         assert_eq!(parked_as(&failure, 26), (ParkReason::Failing, 26, true));
         assert_eq!(parked_as(&failure, 27), (ParkReason::Quarantined, 27, false));
-    }
-
-    #[test]
-    fn erased_event_is_quarantined_after_eight_attempts() {
-        let erased = Circumstances { is_erased: true, ..Circumstances::default() };
-        let reason =
-            |attempt| park_state_after(&Failure::Handler("failed".into()), attempt, erased, &Config::default()).reason;
-        assert_eq!([reason(7), reason(8)], [ParkReason::Failing, ParkReason::Quarantined]);
     }
 
     #[test]

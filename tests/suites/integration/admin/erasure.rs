@@ -1458,6 +1458,27 @@ async fn rebuild_omits_and_reports_an_erased_event_that_its_handler_rejects(kind
     assert_eq!(clinic.db.rows("contacts").await, 1);
 }
 
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn erased_event_gets_the_usual_retries_after_a_plain_error(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    let clinic = Clinic::new(kind).await;
+    admit(&db, 1, &[1]).await;
+    erase(&db.conn, 1).await.unwrap();
+    let seen = Arc::clone(&clinic.seen);
+    let delay = Duration::from_millis(5);
+    let consumer = Consumer::builder(clinic.db.conn.clone(), "clinic")
+        .retries(outbox_runtime::RetryPolicy::default().backoff(delay, delay))
+        .on(async move |event: Admitted, _: Delivery, _: &Tx| {
+            let mut seen = seen.lock().unwrap();
+            seen.push(event.email);
+            anyhow::ensure!(seen.len() == 10, "HTTP 503");
+            Ok(())
+        });
+    clinic.run(consumer, &publish(&db, 2).await, &[]).await;
+    assert_eq!(clinic.omissions().await, NOWHERE);
+    assert_eq!(*clinic.seen.lock().unwrap(), [""; 10]);
+}
+
 #[databases(extended(sqlite, postgres, mariadb))]
 async fn rejected_erased_event_and_its_dependant_do_not_block_the_marker(kind: Kind) {
     let db = TestDb::new(kind).await;
