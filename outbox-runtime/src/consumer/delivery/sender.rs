@@ -3,7 +3,8 @@
 //! Each document is loaded after its last mark or, during a fill, after the index has subscribed. Since calls do not
 //! overlap, the last write of a document is the current one, even in an index that compares no versions. A call can
 //! still arrive after its sender has timed out or lost the lease. Its version is then lower than those of later calls,
-//! because each is committed before its load.
+//! because each is committed before its load. For an index without versions, the documents of a failed call are sent
+//! again five minutes later. So are those that a turn begins with, which a dead sender may have been sending.
 //!
 //! Changes, the fill and retries take turns. Each [`Source`] has its own call size and backoff, so that failing
 //! documents slow down no others. A failure halves the size, which eventually leaves the document at fault alone in its
@@ -67,7 +68,7 @@ const LISTED_PAGES: usize = 16;
 /// Where the documents of a call come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// The marked documents, including the second call of an erasure.
+    /// The marked documents, including those that are due for a second call.
     Changes,
     Fill,
     /// The documents that have failed alone.
@@ -154,6 +155,10 @@ pub(crate) struct Sender {
     unused: Option<Entry>,
     /// The rest of the last result of `ids`, from the latest page of the fill onwards.
     listed: Vec<String>,
+    /// The sources that an earlier turn may have left in the middle of a call.
+    inherited: Vec<Source>,
+    /// The documents that a late call may overwrite, until a transaction has scheduled their second call.
+    in_doubt: Vec<String>,
 }
 
 impl Sender {
@@ -163,7 +168,16 @@ impl Sender {
         watchdog: Arc<Watchdog>,
         record: Record,
     ) -> Self {
-        Self { index, instance, watchdog, record, unused: None, listed: Vec::new() }
+        Self {
+            index,
+            instance,
+            watchdog,
+            record,
+            unused: None,
+            listed: Vec::new(),
+            inherited: Vec::new(),
+            in_doubt: Vec::new(),
+        }
     }
 
     fn max_size(&self) -> usize {
@@ -187,6 +201,7 @@ impl Sender {
     pub(crate) async fn run(mut self, feed: Option<DatabaseConnection>, stop: CancellationToken) {
         let instance = Arc::clone(&self.instance);
         let Instance { name, db, store, status, presence, .. } = &*instance;
+        self.inherited = vec![Source::Changes, Source::Fill, Source::Retries];
         if let Err(error) = self.skip_backlog(feed.as_ref(), &stop).await {
             tracing::warn!(
                 consumer = &**name,
@@ -272,6 +287,7 @@ impl Sender {
         if self.record.index.fill().is_none() || store.registry.load(db).await?.has_taken_version() {
             return Ok(());
         }
+        self.inherited.clear();
         if let Some((feed, subscription)) = feed.zip(self.record.input().subscription()) {
             let mut lag = subscriptions::lag(feed, subscription).await?;
             // New events can keep the lag from reaching zero.
@@ -288,25 +304,26 @@ impl Sender {
 
     fn step(&mut self, source: Source, size: usize) -> BoxFuture<'_, Result<SendOutcome, StoreError>> {
         match source {
-            Source::Changes | Source::Retries => self.send_marked(source == Source::Retries, size).boxed(),
+            Source::Changes | Source::Retries => self.send_marked(source, size).boxed(),
             Source::Fill => self.send_page(size).boxed(),
         }
     }
 
-    async fn send_marked(&mut self, is_retry: bool, size: usize) -> Result<SendOutcome, StoreError> {
+    async fn send_marked(&mut self, source: Source, size: usize) -> Result<SendOutcome, StoreError> {
         let Instance { db, store, quota, .. } = &*self.instance;
         let connection = quota.acquire().await;
-        let mut rows = without_logging(store.documents.next(db, is_retry, size)).await?;
+        let mut rows = without_logging(store.documents.next(db, source == Source::Retries, size)).await?;
         drop(connection);
         let next_in = rows.first().map_or(Duration::MAX, |row| row.due_in);
         rows.retain(|row| row.due_in.is_zero());
         if rows.is_empty() {
+            self.inherited.retain(|other| *other != source);
             return Ok(SendOutcome::Idle(next_in));
         }
         let Some(entry) = self.take_version().await? else { return Ok(SendOutcome::Superseded) };
         let version = entry.index_version;
         let ids: Vec<_> = rows.iter().map(|row| row.document_id.clone()).collect();
-        let Err(failure) = self.write(&ids, version, Content::Current).await else {
+        let Err(failure) = self.send(source, &ids, version).await else {
             let is_recorded = self.commit(Change::Sent(&rows, entry.now), &ids).await?;
             return Ok(is_recorded.map_or(SendOutcome::Superseded, |is_recorded| SendOutcome::Sent {
                 documents: ids.len(),
@@ -339,7 +356,7 @@ impl Sender {
         };
         let documents = ids.len();
         let next = ids.last().map(|last| fill.advance(last, documents));
-        let result = if ids.is_empty() { Ok(()) } else { self.write(&ids, version, Content::Current).await };
+        let result = if ids.is_empty() { Ok(()) } else { self.send(Source::Fill, &ids, version).await };
         let (step, failure) = match (result, ids.as_slice()) {
             (Ok(()), _) => (SendOutcome::Sent { documents, is_recorded: true }, None),
             (Err(failure), [id]) => {
@@ -353,6 +370,7 @@ impl Sender {
             }
         };
         if let (Some(next), None) = (&next, &failure)
+            && self.in_doubt.is_empty()
             && self.try_advance(entry, next.clone()).await?
         {
             return Ok(step);
@@ -427,6 +445,18 @@ impl Sender {
         Postponement { error: failure.describe(), delay, is_rejected, is_deleted }
     }
 
+    /// Sends the current documents, and remembers them if a call that contains them may still arrive.
+    async fn send(&mut self, source: Source, ids: &[String], version: i64) -> Result<(), Failure> {
+        let result = self.write(ids, version, Content::Current).await;
+        if self.inherited.contains(&source) || result.as_ref().is_err_and(|failure| !failure.is_permanent()) {
+            self.in_doubt.extend_from_slice(ids);
+            self.in_doubt.sort_unstable();
+            self.in_doubt.dedup();
+        }
+        self.inherited.retain(|other| *other != source);
+        result
+    }
+
     async fn write(&self, ids: &[String], version: i64, content: Content) -> Result<(), Failure> {
         let Instance { name, db, config, status, .. } = &*self.instance;
         if copy::is_enabled() {
@@ -494,12 +524,19 @@ impl Sender {
         if !store.registry.is_reader(&entry) || !entry.record.is_same_turn(&self.record) {
             // Without versions, the call may have overwritten newer documents of the next holder.
             store.documents.mark(&tx, ids, false).await?;
+            store.documents.repeat(&tx, &self.in_doubt).await?;
             tx.commit().await.map_err(TxError::from_commit)?;
             return Ok(None);
         }
         let is_recorded = self.record_change(&tx, change, &mut entry).await?;
+        // Without IDs, this may precede a call whose rows are already read, and whose success would delete them.
+        let scheduled = if ids.is_empty() { 0 } else { self.in_doubt.len() };
+        if scheduled > 0 {
+            store.documents.repeat(&tx, &self.in_doubt).await?;
+        }
         store.registry.write_with_next_version(&tx, &mut entry).await?;
         tx.commit().await.map_err(TxError::from_commit)?;
+        self.in_doubt.drain(..scheduled);
         self.keep(entry);
         Ok(Some(is_recorded))
     }

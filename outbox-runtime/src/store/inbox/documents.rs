@@ -7,9 +7,10 @@
 //! `attempt_count` and `last_error`, and also:
 //!
 //! - `document_key`: a hash of the ID.
-//! - `mark`: changes with each event.
+//! - `mark`: changes with each event. It is zero if the row has no unsent event.
 //! - `stale_since`: the time of the oldest unsent change, unless the document was rejected.
-//! - `is_erased` and `repeat_at`: whether an erasure sends the document twice, and the time of the second call.
+//! - `is_erased`: whether an erasure sends the document twice.
+//! - `repeat_at`: the time of a second call, which overwrites any late call. An erasure sets it after its first call.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +27,7 @@ use crate::{
 };
 
 const TABLE: &str = "outbox_consumer_documents";
-/// The time between the two calls that send the documents of an erasure.
+/// How long after an erasure or a failed call its documents are sent again.
 const REPEAT_DELAY: Duration = Duration::from_mins(5);
 const MAX_ROWS_PER_INSERT: usize = 256;
 const SUCCEEDED: &str = "is_retry = false, attempt_count = 0, last_error = NULL";
@@ -60,7 +61,7 @@ pub(crate) struct Marked {
     mark: i64,
     pub(crate) attempt_count: u32,
     pub(crate) is_erased: bool,
-    /// The time until an erasure's second call. `None` before the first.
+    /// The time until the second call. `None` before an erasure's first call.
     repeat_in: Option<Duration>,
     pub(crate) due_in: Duration,
 }
@@ -71,9 +72,9 @@ impl Marked {
         Self { document_id, mark: 0, attempt_count: 0, is_erased: false, repeat_in: None, due_in: Duration::ZERO }
     }
 
-    /// Returns the time until an erasure's second call, if the present call is not that one.
+    /// Returns the time until the second call, if the present call is not that one.
     fn next_repeat(&self) -> Option<Duration> {
-        Some(self.repeat_in.unwrap_or(REPEAT_DELAY)).filter(|delay| self.is_erased && !delay.is_zero())
+        self.repeat_in.or(self.is_erased.then_some(REPEAT_DELAY)).filter(|delay| !delay.is_zero())
     }
 }
 
@@ -116,11 +117,8 @@ impl Documents {
             dialect.upsert("consumer_name, document_key", &[]),
             if is_erasure { erasure.as_str() } else { "" }
         );
-        // One statement must not update a row twice.
-        let mut rows: Vec<_> = ids.iter().collect();
-        rows.sort_by_cached_key(|id| key_of(id));
-        rows.dedup();
         let token = random_id();
+        let rows = in_key_order(ids);
         for chunk in rows.chunks(MAX_ROWS_PER_INSERT) {
             let add = |insert: Insert, id: &&String| self.add_row(insert, id, token).value("is_erased", is_erasure);
             tx.execute_raw(chunk.iter().fold(Insert::new(dialect, TABLE), add).build(&on_conflict)).await?;
@@ -128,7 +126,33 @@ impl Documents {
         Ok(())
     }
 
+    /// Schedules a second call for documents that a late call may overwrite. The wait holds back no progress.
+    ///
+    /// An erasure keeps its own schedule, because its `repeat_at` proves that its first call has succeeded.
+    pub(crate) async fn repeat(&self, tx: &impl ConnectionTrait, ids: &[String]) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let on_conflict = format!(
+            "{} repeat_at = CASE WHEN {TABLE}.is_erased THEN {TABLE}.repeat_at ELSE {} END",
+            dialect.upsert("consumer_name, document_key", &[]),
+            dialect.excluded("repeat_at")
+        );
+        let rows = in_key_order(ids);
+        for chunk in rows.chunks(MAX_ROWS_PER_INSERT) {
+            let add = |insert: Insert, id: &&String| {
+                let delay = Some(REPEAT_DELAY);
+                self.begin_row(insert, id, 0).after("due_at", delay).after("repeat_at", delay)
+            };
+            tx.execute_raw(chunk.iter().fold(Insert::new(dialect, TABLE), add).build(&on_conflict)).await?;
+        }
+        Ok(())
+    }
+
     fn add_row(&self, insert: Insert, id: &str, mark: i64) -> Insert {
+        let dialect = self.scope.dialect();
+        self.begin_row(insert, id, mark).expr("stale_since", dialect.now()).expr("due_at", dialect.now())
+    }
+
+    fn begin_row(&self, insert: Insert, id: &str, mark: i64) -> Insert {
         let dialect = self.scope.dialect();
         insert
             .next_row()
@@ -136,8 +160,6 @@ impl Documents {
             .value("document_key", dialect.uuid(key_of(id)))
             .value("document_id", id)
             .value("mark", mark)
-            .expr("stale_since", dialect.now())
-            .expr("due_at", dialect.now())
     }
 
     /// Returns the next changed or failed documents, whether or not they are due.
@@ -208,7 +230,7 @@ impl Documents {
             (changed, update("stale_since = $3, due_at = $3".into()), Some(dialect.timestamp(loaded_after))),
             (
                 repeated,
-                update(format!("stale_since = NULL, due_at = {repeat_at}, repeat_at = {repeat_at}")),
+                update(format!("mark = 0, stale_since = NULL, due_at = {repeat_at}, repeat_at = {repeat_at}")),
                 Some(millis(REPEAT_DELAY).into()),
             ),
             (finished, format!("DELETE {alias} FROM {table} WHERE {filter}"), None),
@@ -324,6 +346,14 @@ impl Documents {
         );
         autocommit::fetch_all(db, &self.scope.statement(sql, [i64::from(limit).into()])).await
     }
+}
+
+/// Sorts the IDs and removes duplicates, because one statement must not update a row twice.
+fn in_key_order(ids: &[String]) -> Vec<&String> {
+    let mut rows: Vec<_> = ids.iter().collect();
+    rows.sort_by_cached_key(|id| key_of(id));
+    rows.dedup();
+    rows
 }
 
 /// An ID can be too long for a primary key.

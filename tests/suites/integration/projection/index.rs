@@ -38,6 +38,8 @@ use super::journal::{TIMEOUT, assert_stays_behind, concurrency, event_of, until_
 type Writes = Vec<IndexWrite<i64, String>>;
 
 const FIVE_MINUTES: Duration = Duration::from_mins(5);
+/// Excludes the documents that only wait for a second call.
+const UNSENT: &str = "outbox_consumer_documents WHERE stale_since IS NOT NULL OR attempt_count > 0";
 
 #[derive(Clone, Copy, Default)]
 enum Mode {
@@ -469,6 +471,51 @@ async fn erasure_is_sent_again_after_five_minutes(db: TestDb) {
     assert_eq!((search.names(), db.rows("outbox_consumer_documents").await), (vec!["person 2".to_owned()], 0));
 }
 
+#[databases(sqlite, postgres, mariadb)]
+async fn failed_call_is_overwritten_after_five_minutes_without_versions(db: TestDb) {
+    create_people(&db, 1..=2).await;
+    let search = Search::without_versions(Mode::Up);
+    let app = search.deploy(&db).await;
+    app.settle().await.unwrap();
+    search.set_mode(Mode::Down);
+    rename(&db, 1..=2, "Ada").await;
+    app.expect_problem("journal").settle().await.unwrap();
+    let late = search.0.borrow().calls.concat();
+    search.set_mode(Mode::Up);
+    rename(&db, 1..=1, "Grace").await;
+    delete(&db, 2).await;
+    app.settle().await.unwrap();
+    assert_eq!((search.names(), db.rows(UNSENT).await), (vec!["Grace".to_owned()], 0));
+    search.store(late);
+    assert_eq!(search.names(), ["Ada", "Ada"]);
+    app.advance(FIVE_MINUTES).await.unwrap();
+    assert_eq!((search.names(), db.rows("outbox_consumer_documents").await), (vec!["Grace".to_owned()], 0));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
+async fn call_of_a_killed_sender_is_overwritten_after_five_minutes_without_versions(db: TestDb) {
+    create_people(&db, 1..=1).await;
+    let search = Search::without_versions(Mode::Up);
+    let new = || search.builder(&db.conn).lease(LEASE);
+    let killed = start(&db, new()).await;
+    search.assert_equals_table(&db).await;
+    let call = search.hold();
+    rename(&db, 1..=1, "Ada").await;
+    search.until_calls(call).await;
+    drop(killed);
+    let _instance = start(&db, new()).await;
+    search.until_calls(call + 1).await;
+    search.set_mode(Mode::Up);
+    rename(&db, 1..=1, "Grace").await;
+    search.assert_equals_table(&db).await;
+    let late = search.0.borrow().calls[call - 1].clone();
+    search.store(late);
+    assert_eq!(search.names(), ["Ada"]);
+    advance_clock(&db.conn, FIVE_MINUTES).await.unwrap();
+    join(&db, 9..=9).await;
+    search.until_name(1, Some("Grace")).await;
+}
+
 /// Hands the lease to a second instance while the first is in a call, as after a freeze.
 #[databases(sqlite, extended(postgres, mariadb))]
 async fn call_of_a_former_holder_is_overwritten_without_versions(db: TestDb) {
@@ -550,7 +597,7 @@ async fn outage_is_reported_and_its_backlog_is_sent_once(db: TestDb) {
     search.assert_equals_table(&db).await;
     let sizes = search.call_sizes().split_off(failed_calls);
     assert!(sizes.len() < 50 && sizes.iter().sum::<usize>() <= 401, "{sizes:?}");
-    assert_eq!((instance.status().borrow().parked, db.rows("outbox_consumer_documents").await), (0, 0));
+    assert_eq!((instance.status().borrow().parked, db.rows(UNSENT).await), (0, 0));
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
@@ -623,7 +670,7 @@ async fn doctor_reports_an_outage_before_any_document_has_failed_alone(db: TestD
     let instance = start(&db, search.builder(&db.conn)).await;
     search.until_calls(1).await;
     instance.stop().await.unwrap();
-    assert_eq!((reported_failure(&db).await, db.rows("outbox_consumer_documents").await), (Some(Severity::Warning), 0));
+    assert_eq!((reported_failure(&db).await, db.rows(UNSENT).await), (Some(Severity::Warning), 0));
     advance_clock(&db.conn, Duration::from_mins(2)).await.unwrap();
     assert_eq!(reported_failure(&db).await, Some(Severity::Problem));
     search.set_mode(Mode::Up);

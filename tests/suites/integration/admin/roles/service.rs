@@ -67,7 +67,9 @@ async fn consumer_privileges_are_sufficient_for_an_index() {
         Order::place(1).save(&db.conn).await.unwrap();
         admin::fill_index(&operator, "search", AUDIT).await.unwrap();
         admin::wait_until_caught_up(&operator, "search", Duration::from_mins(1)).await.unwrap();
-        assert_eq!((db.rows("outbox_consumer_processed").await, db.rows("outbox_consumer_documents").await), (1, 0));
+        // The fill begins a new turn, whose first documents may wait for a second call.
+        let unsent = db.rows("outbox_consumer_documents WHERE stale_since IS NOT NULL OR attempt_count > 0").await;
+        assert_eq!((db.rows("outbox_consumer_processed").await, unsent), (1, 0));
         assert_eq!(admin::unstable::failing_documents(&operator, "search", 1).await.unwrap(), []);
         instance.stop().await.unwrap();
     })
