@@ -38,7 +38,7 @@ use crate::{
             sagas::{self, Sagas},
         },
         migrations::Schema,
-        outbox::{append::intern, erasure, idempotency, log::is_pending, names, route::Route},
+        outbox::{append::intern, erasure, history::MAX_CLOCK_SKEW, idempotency, log::is_pending, names, route::Route},
         stats::{self, database::database_name},
     },
     telemetry::propagation,
@@ -111,7 +111,7 @@ pub struct ConsumerErasure {
     pub database: String,
     /// The name of the consumer.
     pub consumer: String,
-    /// The state of the least advanced marker, or `None` if the consumer does not read the aggregate.
+    /// The state of the least advanced marker, or `None` if the consumer does not read the aggregate or started later.
     pub state: Option<ErasureState>,
     /// Whether it currently has a handler for [`Erased`]. A handler of [`Envelope`] does not count.
     pub has_handler: bool,
@@ -249,7 +249,7 @@ pub async fn history(
             }
         }
         for inbox in inboxes {
-            consumers.extend(examine(inbox, &entry.erasure, earlier_markers).await?);
+            consumers.extend(examine(inbox, &entry.erasure, entry.erased_at, earlier_markers).await?);
         }
         earlier_markers += entry.erasure.markers.len();
         let newest_response = idempotency::newest_uncleared(db, entry.erased_at).await?;
@@ -263,6 +263,7 @@ pub async fn history(
 fn examine<'a>(
     inbox: &'a DatabaseConnection,
     erasure: &'a Erasure,
+    erased_at: DateTime<Utc>,
     earlier_markers: usize,
 ) -> BoxFuture<'a, Result<Vec<ConsumerErasure>, StoreError>> {
     Box::pin(async move {
@@ -283,7 +284,14 @@ fn examine<'a>(
                 omissions.extend(omitted);
                 received.extend(envelope);
             }
-            let state = states.into_iter().min();
+            let mut state = states.into_iter().min();
+            // A consumer that starts later reads none of the erased events, but may take over a saga's buffer.
+            if state == Some(ErasureState::NotReceived)
+                && entry.record.start().is_some_and(|start| start - erased_at > MAX_CLOCK_SKEW)
+                && !sagas::has_inherited_events(inbox, &entry.name).await?
+            {
+                state = None;
+            }
             // A projection that was rebuilt without its handler has recorded the marker, but will never reach it again.
             let is_awaited = matches!(state, Some(ErasureState::NotReceived | ErasureState::Parked));
             let state = state.filter(|_| !is_awaited || entry.record.coverage.reads_erasures(&erasure.sequence_name));

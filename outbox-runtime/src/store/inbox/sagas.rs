@@ -554,6 +554,15 @@ pub(crate) async fn removed_consumers(db: &DatabaseConnection) -> Result<Vec<Str
     autocommit::fetch_all(db, &statement).await
 }
 
+/// Returns whether the consumer has a buffered event without an inbox row, such as one from a removed consumer.
+pub(crate) async fn has_inherited_events(db: &DatabaseConnection, consumer: &str) -> Result<bool, StoreError> {
+    let sql = "SELECT 1 FROM outbox_consumer_saga_buffer b WHERE b.consumer_name = $1 AND NOT EXISTS (
+                 SELECT 1 FROM outbox_consumer_processed p
+                 WHERE p.consumer_name = b.consumer_name AND p.event_id = b.event_id) LIMIT 1";
+    let statement = Dialect::of(db)?.statement(sql, [consumer.into()]);
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
+}
+
 impl Column for Phase {
     fn read(row: &QueryResult, index: impl ColIdx) -> Result<Self, TryGetError> {
         Ok(serde_json::from_value(String::read(row, index)?.into()).unwrap_or(Self::Running))

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use outbox_runtime::{
     __private::test_hooks::advance_clock,
     admin::{
-        erasure::{self, EraseOptions},
+        erasure::{self, EraseOptions, ErasureState},
         repair::Audit,
         sagas,
         unstable::{InboxPolicy, remove_consumer},
@@ -223,6 +223,26 @@ async fn report_follows_a_consumer_and_outlives_the_log(kind: Kind) {
     db.run("INSERT INTO outbox_subscriptions (consumer_name, subscription_id, next_position) VALUES ('remote', 1, 0)")
         .await;
     assert_eq!(outbox_unfinished(&db, &command).await.json()["is_finished"], false);
+}
+
+#[databases(sqlite, postgres, mariadb)]
+async fn consumer_that_starts_after_an_erasure_leaves_it_finished(kind: Kind) {
+    let db = TestDb::new(kind).await;
+    let inbox = TestDb::new(kind).await;
+    enrol(&db).await;
+    outbox_ok(&db, &erase_command(&["donor", "1"])).await;
+    publish(&db, 4).await;
+    let mailer = Consumer::builder(inbox.conn.clone(), "mailer").start_from(StartFrom::Now);
+    run_and_stop(mailer.on(async |_: Enrolled, _: Delivery, _: &Tx| Ok(())), &[]).await;
+    let inboxes = [inbox.conn.clone()];
+    for (micros, date, state) in [
+        ("946684800000000", "'2000-01-01'", None),
+        ("4102444800000000", "'2100-01-01'", Some(ErasureState::NotReceived)),
+    ] {
+        db.run(&format!("UPDATE outbox_audit SET repaired_at = {}", db.by_kind(micros, date, date))).await;
+        let report = erasure::report(&db.conn, "donor", "1", None, &inboxes).await.unwrap().unwrap();
+        assert_eq!((report.consumers[0].state, report.is_finished()), (state, state.is_none()));
+    }
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
