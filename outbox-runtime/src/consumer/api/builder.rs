@@ -452,8 +452,9 @@ impl<K: HasTables> ConsumerBuilder<K> {
     /// While it stands by, a higher version logs the obstacles to its rebuild, and `outbox doctor` reports them. A
     /// failure of a handler or of your own [`reset`](Self::reset) shows only when that runs.
     ///
-    /// After a rollback, the tables are stale until you deploy their version or
-    /// [request a rebuild](crate::admin::Rebuild).
+    /// After a rollback, the lower version rebuilds once the higher one has been gone for as long. Both must have the
+    /// same tables and batch by default, and the rebuild must fit in one transaction. Otherwise the tables are stale
+    /// until you deploy their version or [request a rebuild](crate::admin::Rebuild).
     ///
     /// ```
     /// # use outbox_runtime::prelude::*;
