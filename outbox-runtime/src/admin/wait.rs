@@ -174,7 +174,8 @@ pub enum WaitError {
 /// during the wait can also make it fail.
 ///
 /// The exception is a projection whose [version](crate::consumer::ConsumerBuilder::version) in this process neither
-/// owns the tables nor is about to rebuild them. The wait then returns [`WaitError::Waiting`] at once.
+/// owns the tables nor is about to rebuild them. The wait then returns [`WaitError::Waiting`] at once. It also does so
+/// after a rollback, until the lower version has rebuilt the tables.
 #[doc(alias("drain", "flush", "short-lived job"))]
 pub async fn wait_until_caught_up(db: &DatabaseConnection, name: &str, timeout: Duration) -> Result<(), WaitError> {
     run(db, db, name, timeout).await

@@ -108,7 +108,7 @@ impl Presence {
         state.written_at.is_none_or(|at| now - at < self.lease / 2) && state.steady_at <= Some(now)
     }
 
-    /// Returns how long lower versions must be silent before this one resets their tables.
+    /// Returns how long other versions must be silent before this one resets their tables.
     pub(crate) fn reset_window(&self) -> Duration {
         HEARTBEAT_TIMEOUT.min(self.lease * 3)
     }

@@ -71,7 +71,7 @@ impl Beginning {
 
 /// Makes the record that of a new projection with the same subscription, which reads the logs of these producers.
 ///
-/// Without a `request`, the cause is a higher version.
+/// Without a `request`, the cause is another version.
 pub(crate) fn restart(
     config: &Config,
     request: Option<&RebuildRequest>,

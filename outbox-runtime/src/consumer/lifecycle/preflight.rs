@@ -194,7 +194,7 @@ pub(super) struct Preflight {
     pub(super) unneeded: BTreeSet<String>,
 }
 
-/// Finds the obstacles to a reset. Without a `request`, its cause is a higher version. Fails only for a temporary
+/// Finds the obstacles to a reset. Without a `request`, its cause is another version. Fails only for a temporary
 /// error.
 pub(super) fn check<'a>(
     processor: &'a Processor,

@@ -145,7 +145,8 @@ async fn attempt(
     let needs_own_transaction = instance.default_batches().is_disabled();
     let obstacle = Declaration::of(instance).find_obstacle(loaded, needs_own_transaction, tolerance).await?;
     if let Some(obstacle) = obstacle.as_deref().filter(|_| !may_be_incomplete) {
-        return Err(Refusal::Reset(atomic::describe_refusal(obstacle)).into());
+        let problem = if is_higher { atomic::describe_refusal(obstacle) } else { obstacle.to_owned() };
+        return Err(Refusal::Reset(problem).into());
     }
     let is_atomic = obstacle.is_none() && method == Method::AtomicIfPossible;
     let is_steady = presence.covers_reset_window(Instant::now());

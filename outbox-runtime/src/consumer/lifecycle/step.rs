@@ -125,7 +125,7 @@ pub(crate) struct Facts {
     pub(crate) retry_in: Option<Duration>,
     pub(crate) can_catch_up: bool,
     pub(crate) lower_versions: LowerVersions,
-    /// Whether this instance's heartbeats have had no gap while the lower versions were silent.
+    /// Whether this instance's heartbeats have had no gap while the other versions were silent.
     pub(crate) is_steady: bool,
 }
 

@@ -441,7 +441,7 @@ impl<'a> Lifecycle<'a> {
             }
             Action::Disconnect => timeout(UNRESPONSIVE_AFTER, reader.disconnect()).await.unwrap_or_default(),
             Action::Report(state) => match instance.version_problem(&entry.record) {
-                Some(_) if *has_failed_reset && config.version() > entry.record.projection.version() => {
+                Some(_) if *has_failed_reset => {
                     status.set_other_version("the reset for this version has failed; `outbox doctor` shows the error");
                 }
                 Some(problem) => status.set_other_version(&problem),

@@ -143,7 +143,9 @@ impl Mismatch {
                  version {stored}, or run `outbox consumers rebuild {quoted} --reason TEXT` once only version \
                  {version} is running"
             );
-            (format!("version {version} stands by, because the tables belong to version {stored}"), remedy)
+            let cause =
+                self.refusal.as_ref().map(|why| format!(", and cannot rebuild them: {why}")).unwrap_or_default();
+            (format!("version {version} stands by, because the tables belong to version {stored}{cause}"), remedy)
         } else if let Some(refusal) = &self.refusal {
             let remedy = format!(
                 "resolve this, or keep the current rows, without the changes of the new version, by running \
