@@ -94,13 +94,11 @@ impl Sweeper {
             self.scan(Scan::Recent, recent, settled).await?;
 
             let overdue = clock - MAX_AGE;
-            let progress = secrets::load_progress(&self.log, Scan::Overdue).await?;
-            match progress {
-                // The first scan has just covered the older events.
-                None => secrets::store_progress(&self.log, Scan::Overdue, overdue, None).await,
-                Some(time) if overdue - time < OVERDUE_INTERVAL => Ok(()),
-                Some(time) => self.scan(Scan::Overdue, Range::between(time, overdue), overdue).await,
+            let time = secrets::load_progress(&self.log, Scan::Overdue).await?.unwrap_or_default();
+            if overdue - time < OVERDUE_INTERVAL {
+                return Ok(());
             }
+            self.scan(Scan::Overdue, Range::between(time, overdue), overdue).await
         })
     }
 
