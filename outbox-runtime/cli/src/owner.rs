@@ -10,7 +10,7 @@ pub(super) async fn reset(db: &DatabaseConnection, args: &RepairArgs) -> Result<
     args.audit().validate()?;
     let dry_run = args.mode.dry_run;
     let text = if dry_run {
-        "Would let the next relay that starts or retries take over the outbox."
+        "Would let the next relay that starts or retries take over the outbox, unless a relay still owns lanes."
     } else {
         confirm("Let the next relay that starts or retries publish this outbox, whichever broker it uses?", args.yes)?;
         admin::unstable::reset_owner(db, args.audit()).await?;

@@ -71,8 +71,8 @@ pub struct ErasureReport {
     pub consumers: Vec<ConsumerErasure>,
     /// The consumers on the database transport that no examined inbox contains. A broker's consumers are unknown.
     pub unexamined: Vec<String>,
-    /// The time of the newest response of [`transact_once`](crate::transact_once) that may contain the erased data.
-    /// Each is cleared once it is [old enough](crate::retention::CleanupConfig::erased_response_retention).
+    /// The time of the newest call of [`transact_once`](crate::transact_once) whose response or request hash may reveal
+    /// the erased data. Each is cleared once it is [old enough](crate::retention::CleanupConfig::erased_response_retention).
     pub newest_response: Option<DateTime<Utc>>,
     /// Whether the log has a later [`Changed`](crate::aggregate::Changed) with values, for example because the row was
     /// cleared after the erasure. Erase the aggregate again.

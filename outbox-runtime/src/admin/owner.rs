@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::{error::AdminError, repair::Audit};
 use crate::store::outbox::owner::{delete_owner, find_lease_holder};
 
-/// Forgets the outbox's name and destination, and records this in the audit log. Does nothing if none are recorded.
+/// Forgets the outbox's name and destination, and records this in the audit log. Logs nothing if there are none.
 ///
 /// The next relay that starts, or that has found an unknown broker, records its own. Use this to switch brokers, or to
 /// accept one that has lost its data. This requires `SELECT` on `outbox_lanes`, `DELETE` on `outbox_owner` and `INSERT`
