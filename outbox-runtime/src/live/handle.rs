@@ -50,7 +50,8 @@ use crate::{
 /// A stream yields [`Resync`](super::Watched::Resync) in place of the events that it cannot deliver:
 ///
 /// - It has not been read while about 16 MiB of events were queued, or the process is 8,192 events behind the feed.
-/// - An event does not decode, or exceeds 1 MiB.
+/// - One of its events does not decode. The first failure of each type and version is logged as a warning.
+/// - An event exceeds 1 MiB.
 /// - One of its aggregates was erased.
 /// - The database was unavailable, has lost transactions, or has deleted events that the process had not read.
 ///

@@ -5,7 +5,7 @@
 //! speed. Events are numbered, and each queue records the number before which it is incomplete.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    collections::{HashMap, HashSet, VecDeque},
     mem,
     sync::{Arc, Mutex, PoisonError, Weak},
     task::Waker,
@@ -52,6 +52,8 @@ pub(super) struct Queues {
     pub(super) end: u64,
     last_stream_id: u64,
     pub(super) by_topic: HashMap<Topic, Queue>,
+    /// The event types and versions for which a decoding failure has been logged.
+    pub(super) undecodable: HashSet<(String, u16)>,
     /// Every queued event with its size, oldest first.
     sizes: VecDeque<(Weak<Envelope>, usize)>,
     bytes: usize,

@@ -40,6 +40,9 @@ type Decode<E> = dyn Fn(Arc<Envelope>) -> Decoded<E> + Send + Sync;
 /// It begins with [`Watched::Resync`] once its service has started. It then yields each later event in the order of the
 /// feed, until it yields another `Resync` or [`Watched::Interrupted`]. It yields at most one `Resync` per second. It
 /// ends when its [`Live`](super::Live) is closed.
+///
+/// An event that does not decode is replaced with a `Resync`, and costs no other event. If the previous `Resync` was
+/// less than a second ago, later events can arrive before the new one.
 #[derive(derive_more::Debug)]
 #[debug("LiveStream {{ .. }}")]
 #[must_use = "a stream does nothing unless it is read"]

@@ -31,7 +31,9 @@ pub(super) enum Step {
 enum Phase {
     New,
     Current,
-    /// The stream has missed an event, and owes a `Resync`.
+    /// The stream could not decode an event, and owes a `Resync`. It keeps its position, and continues meanwhile.
+    Skipped,
+    /// The stream has lost its position, and owes a `Resync`.
     Behind,
     Interrupted,
 }
@@ -63,12 +65,20 @@ impl Watcher {
         Self { hub, topic, is_refused, id, position, phase: Phase::New, next_resync: Instant::now(), delay: None }
     }
 
-    /// Replaces `event` and the queued events with a `Resync`.
+    /// Replaces `event` with a `Resync`, which later events overtake if it is not due yet.
+    ///
+    /// If they waited, each undecodable event would delay the stream by another `RESYNC_INTERVAL`.
     pub(super) fn skip_undecodable(&mut self, event: &Envelope) {
         let Envelope { context, event_type, schema_version, .. } = event;
-        // Every stream logs this, and a rollout makes it normal.
-        tracing::debug!(event_id = %context.event_id, event_type, schema_version, "a live stream cannot decode an event");
-        self.phase = Phase::Behind;
+        if self.hub.with(|queues| queues.undecodable.insert((event_type.clone(), *schema_version))) {
+            tracing::warn!(
+                event_id = %context.event_id,
+                event_type,
+                schema_version,
+                "a live stream cannot decode an event, and yields `Resync` instead; logged once per type and version"
+            );
+        }
+        self.phase = Phase::Skipped;
     }
 
     pub(super) fn poll(&mut self, context: &mut Context<'_>, has_parts: bool) -> Poll<Step> {
@@ -77,7 +87,7 @@ impl Watcher {
             if let Some(step) = hub.with(|queues| self.advance(queues, context, has_parts)) {
                 return Poll::Ready(step);
             }
-            if self.phase != Phase::Behind {
+            if !matches!(self.phase, Phase::Skipped | Phase::Behind) {
                 return Poll::Pending;
             }
             ready!(self.delay.get_or_insert_with(|| Box::pin(sleep_until(self.next_resync))).as_mut().poll(context));
@@ -103,9 +113,12 @@ impl Watcher {
                 self.phase = Phase::Interrupted;
                 return Some(Step::Interrupted);
             }
-            (Status::Running, Phase::Current) if self.position >= queue.complete_from => {
+            (Status::Running, Phase::Current | Phase::Skipped) if self.position >= queue.complete_from => {
                 if has_parts {
                     return Some(Step::Parts);
+                }
+                if self.phase == Phase::Skipped && Instant::now() >= self.next_resync {
+                    return Some(self.resync(self.position));
                 }
                 if let Some((number, event)) = queue.find(self.position) {
                     self.position = number + 1;

@@ -142,6 +142,28 @@ async fn unknown_versions_resync_at_most_once_a_second(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn unknown_version_costs_no_other_event(db: TestDb) {
+    let replica = Replica::start(&db).await;
+    let mut raised = replica.watch::<Raised>().await;
+    let mut paid = replica.watch::<Paid>().await;
+    let mut undecoded = replica.watch::<Envelope>().await;
+    let mut newer = envelope("1", 1);
+    newer.schema_version = 2;
+    append(&db.conn, &newer).await.unwrap();
+    assert_eq!(next(&mut undecoded).await, "1/1");
+    raise(&db.conn, 2).await;
+    raise(&db.conn, 2).await;
+    save::<Tally, _>(&db, 2, Paid { total: 3 }).await;
+    assert_eq!(take(&mut undecoded, 3).await, ["2/1", "2/2", "2/3"]);
+
+    assert_eq!(next(&mut paid).await, "2/3");
+    let mut items = take(&mut raised, 3).await;
+    // The place of the `Resync` depends on the time since the first one.
+    items.sort_by_key(|item| item == "resync");
+    assert_eq!(items, ["2/1", "2/2", "resync"]);
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn erasure_drops_the_queued_events_of_its_aggregate(db: TestDb) {
     let replica = Replica::start(&db).await;
     let live = &replica.live;
