@@ -81,8 +81,8 @@ pub enum EffectError {
         #[source]
         source: BoxError,
     },
-    /// The call may have taken effect. The next attempt repeats it with the same key, or queries its status first.
-    #[error("outcome of step `{step}` is unknown; the next attempt will repeat or reconcile it")]
+    /// The call may have taken effect. Any further attempt repeats it with the same key, or queries its status first.
+    #[error("outcome of step `{step}` is unknown")]
     #[non_exhaustive]
     Unknown {
         /// The name of the step.
