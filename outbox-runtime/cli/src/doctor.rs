@@ -28,8 +28,12 @@ pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     for finding in findings.iter().filter(|finding| !finding.remedy.is_empty()) {
         let _ = write!(text, "\n\n{}: {}\n  → {}", finding.subject, escape(&finding.found), escape(&finding.remedy));
     }
-    let problems = findings.iter().filter(|finding| finding.severity == Severity::Problem).count();
-    let _ = write!(text, "\n\n{}", plural(problems as u64, "problem", "problems"));
+    let count = |severity: Severity| findings.iter().filter(|finding| finding.severity == severity).count() as u64;
+    let (problems, warnings) = (count(Severity::Problem), count(Severity::Warning));
+    let _ = write!(text, "\n\n{}", plural(problems, "problem", "problems"));
+    if warnings > 0 {
+        let _ = write!(text, ", {}", plural(warnings, "warning", "warnings"));
+    }
     let json: Value = findings
         .iter()
         .map(|finding| {

@@ -5,6 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::finding::{Finding, Severity, count, finding, not_checked, passed};
 use crate::{
     db::StoreError,
+    event::changes::CHANGED_EVENT,
     retention::policy::is_forever,
     store::{
         cleanup::{projections, retentions::log_retention_ms},
@@ -39,7 +40,8 @@ pub(super) async fn check_retention(db: &DatabaseConnection) -> Result<Vec<Findi
 }
 
 pub(super) async fn check_local_types(db: &DatabaseConnection) -> Option<Finding> {
-    let names = Vec::from_iter(local_types::list(db).await.ok()?);
+    // The application cannot publish the library's own type.
+    let names: Vec<_> = local_types::list(db).await.ok()?.into_iter().filter(|name| name != CHANGED_EVENT).collect();
     let found = format!("brokers get only markers for the local event types `{}`", names.join("`, `"));
     let remedy = "to publish a type, deploy it without `local` and run `outbox publish-type TYPE --reason TEXT`";
     (!names.is_empty()).then(|| finding("events", Severity::Note, found, remedy))

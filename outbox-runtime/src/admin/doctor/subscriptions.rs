@@ -42,10 +42,15 @@ pub(super) fn check_subscription(subscription: &SubscriptionInfo, health: Option
         finding("subscriptions", Severity::Warning, found, &remedy)
     } else if *instances == 0 && !health.is_some_and(is_running_unconnected) && !conditions.is_empty() {
         let severity = if age.max(protection) > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
-        let remedy = format!(
-            "start it, or run `outbox subscriptions remove {quoted} --reason TEXT` if it is obsolete or has \
-             caught up on a broker. {AFTER_REMOVAL}. {retention}"
-        );
+        let remedy = if health.is_some_and(|health| health.stopped_for.is_some()) {
+            // The finding about its health suggests the same command, which also removes the subscription.
+            format!("start it, or run `outbox consumers remove {quoted} --reason TEXT` if it is obsolete. {retention}")
+        } else {
+            format!(
+                "start it, or run `outbox subscriptions remove {quoted} --reason TEXT` if it is obsolete or has \
+                 caught up on a broker. {AFTER_REMOVAL}. {retention}"
+            )
+        };
         finding("subscriptions", severity, format!("consumer `{consumer}` is not running and {condition}"), &remedy)
     } else if age > STUCK_THRESHOLD || protection > MAX_LOG_PROTECTION {
         let action =

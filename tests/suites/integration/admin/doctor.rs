@@ -31,6 +31,14 @@ async fn restore_indexes(db: &TestDb, count: usize, state: &str) {
     assert_eq!(problems(db, "indexes").await, []);
 }
 
+#[databases(sqlite)]
+async fn change_events_are_not_listed_as_a_type_to_publish(db: TestDb) {
+    db.run("DELETE FROM outbox_local_types").await;
+    db.run("INSERT INTO outbox_local_types VALUES ('outbox.changed'), ('order.noted')").await;
+    let all = examine(&db.conn).await.unwrap();
+    assert!(all.iter().any(|finding| finding.found.ends_with("local event types `order.noted`")), "{all:#?}");
+}
+
 #[databases(sqlite, postgres, mariadb)]
 async fn every_dropped_index_is_reported_with_its_definition(db: TestDb) {
     assert_eq!(problems(&db, "indexes").await, []);

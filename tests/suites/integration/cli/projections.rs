@@ -173,6 +173,7 @@ async fn subscription_that_protects_the_log_is_reported_once_it_is_old_or_abando
 
     projection.stop().await.unwrap();
     let abandoned = finding(&db, &format!("`totals` is not running and {protection}")).await.unwrap();
-    follow(&db, &abandoned.remedy, "subscriptions remove").await;
+    assert!(!abandoned.remedy.contains("subscriptions remove"), "{abandoned:?}");
+    follow(&db, &abandoned.remedy, "consumers remove").await;
     assert_eq!(outbox_ok(&db, &cleanup).await.json()["deleted"], 2);
 }

@@ -140,6 +140,8 @@ async fn doctor_remedies_list_a_dead_letter_and_end_a_pause(db: TestDb) {
     park(&db, "billing", &[failing]).await;
     outbox_ok(&db, &["consumers", "pause", "billing", "--actor=ada", "--reason=test", "-y"]).await;
     let report = outbox(&db, &["doctor"]).await.stdout;
+    let summary = report.trim_end().lines().last().unwrap();
+    assert!(summary.contains(" problem") && summary.contains(" warning"), "{report}");
 
     assert!(follow(&db, &report, "parked list").await.contains(&id));
     outbox_ok(&db, &["parked", "retry", &id, "--consumer", "billing", "-y"]).await;
