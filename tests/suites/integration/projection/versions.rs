@@ -22,7 +22,7 @@ use outbox_test_support::{
     retention::HOUR,
     wait::within,
 };
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionTrait as _};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionSession as _, TransactionTrait as _};
 use tokio::time::sleep;
 
 /// Longer than an instance with [`LEASE`] waits before a reset.
