@@ -18,6 +18,7 @@
 
 use std::{collections::BTreeSet, panic::AssertUnwindSafe, time::Duration};
 
+use chrono::{DateTime, Utc};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend};
 use tokio::time::Instant;
@@ -150,7 +151,8 @@ async fn attempt(
     }
     let is_atomic = obstacle.is_none() && method == Method::AtomicIfPossible;
     let is_steady = presence.covers_reset_window(Instant::now());
-    let reset = Reset { processor, instance, loaded, request, logs, unneeded, obstacle, is_steady };
+    let reset =
+        Reset { processor, instance, loaded, loaded_at: entry.now, request, logs, unneeded, obstacle, is_steady };
     if !is_atomic {
         return reset.run(None).boxed().await.map(drop);
     }
@@ -191,6 +193,8 @@ struct Reset<'a> {
     instance: &'a Instance,
     /// The record on which the decision was based.
     loaded: &'a Record,
+    /// The handlers count as present from this time, which precedes every event that the transaction applies.
+    loaded_at: DateTime<Utc>,
     request: Option<&'a RebuildRequest>,
     logs: Logs,
     unneeded: BTreeSet<String>,
@@ -271,7 +275,7 @@ impl Reset<'_> {
         let has_caught_up = entry.has_caught_up_once();
         entry.record.projection.set_has_caught_up(has_caught_up);
         let served = self.request.map(|request| RebuildRequest { obstacle: self.obstacle.clone(), ..request.clone() });
-        restart(config, served.as_ref(), self.logs.ids(), &mut entry.record, entry.now);
+        restart(config, served.as_ref(), self.logs.ids(), &mut entry.record, self.loaded_at);
         entry.record.projection.set_unneeded(self.unneeded.clone());
         store.registry.clear_applied_until(tx).await?;
         store.registry.take_over(tx, &mut entry, config.lease).await?;

@@ -127,6 +127,17 @@ async fn repeated_replacement_restores_no_erased_data(db: TestDb) {
 }
 
 #[databases(sqlite, extended(postgres, mariadb))]
+async fn erasure_stays_confirmed_after_a_rebuild(db: TestDb) {
+    let forgetful = || streets(&db, |_| None).on(async |_: Erased, _: Delivery, _: &Tx| Ok(()));
+    house_renters(&db).await;
+    erase(&db, "2").await;
+    catch_up(&db, forgetful()).await;
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Erasing));
+    rebuild(&db, forgetful()).await.unwrap();
+    assert_eq!(erasure_of(&db, "2").await.state, Some(ErasureState::Erasing));
+}
+
+#[databases(sqlite, extended(postgres, mariadb))]
 async fn running_instance_finishes_a_halted_rebuild_after_the_repair(db: TestDb) {
     make_ledger(&db.conn).await;
     join(&db, 1..=3).await;
