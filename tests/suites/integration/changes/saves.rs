@@ -174,7 +174,12 @@ struct TrackedCounter {
     row: counter::Model,
 }
 
-#[aggregate(name = "plain_counter", version = version, events(Promoted))]
+/// Local, like a change event.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "plain_counter.counted", version = 1, local)]
+pub struct Counted {}
+
+#[aggregate(name = "plain_counter", version = version, events(Counted))]
 struct PlainCounter {
     row: counter::Model,
 }
@@ -191,7 +196,7 @@ async fn modify_sends_the_statements_of_a_handwritten_event_and_other_roots_send
     };
     let by_hand = |counter: &mut PlainCounter| {
         counter.count += 1;
-        counter.emit(Promoted {});
+        counter.emit(Counted {});
     };
     // The first call may also examine the connection.
     PlainCounter::modify(&pool, 1, by_hand).await.unwrap();
