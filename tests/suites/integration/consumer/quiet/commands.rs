@@ -23,7 +23,7 @@ async fn doctor_reports_a_dead_instance_after_its_promise_or_an_overdue_event(db
     age_rows(&db, 600).await;
     assert!(!is_reported_as_stopped(&db).await);
     let findings = examine(&db.conn).await.unwrap();
-    assert!(findings.iter().any(|one| one.found.contains("1 of 1 instances ready as of 10 ")), "{findings:#?}");
+    assert!(findings.iter().any(|one| one.found.contains("1 of 1 instances ready as of 10m ago")), "{findings:#?}");
     let list = outbox(&db, &["consumers", "list"]).await.stdout;
     assert!(list.contains("running, quiet for 10"), "{list}");
     age_rows(&db, 180).await;
