@@ -290,7 +290,10 @@ impl SkipTransaction {
             Dialect::Postgres => {
                 (WITH_IDLE_TIMEOUT, "CROSS JOIN idle_timeout", "FOR UPDATE OF outbox_holds SKIP LOCKED")
             }
-            Dialect::MySql => ("", "", "FOR UPDATE SKIP LOCKED"),
+            // MySQL refuses to lock a `JSON_TABLE`, and MariaDB has no `OF`.
+            Dialect::MySql => {
+                ("", "", "/*M! FOR UPDATE SKIP LOCKED */ /*!80001 FOR UPDATE OF outbox_holds SKIP LOCKED */")
+            }
             Dialect::Sqlite => ("", "", ""),
         };
         let sql = format!(
