@@ -30,7 +30,8 @@ pub(super) async fn check_secrets(db: &DatabaseConnection) -> Result<Option<Find
         "the secret of `{}` {} has waited {age} for {awaited}, and will be cleared in {remaining}",
         event.event_type, event.event_id
     );
-    let remedy = "run a consumer that handles the type. If it has passed the event, run `outbox verify`. Remove an \
-                  obsolete consumer with `outbox consumers remove NAME --reason TEXT`";
+    let remedy = "run a consumer that handles the type. If it has passed the event, run \
+                  `outbox verify --consumer NAME`. Remove an obsolete consumer with \
+                  `outbox consumers remove NAME --reason TEXT`";
     Ok(Some(finding("events", Severity::Warning, found, remedy)))
 }
