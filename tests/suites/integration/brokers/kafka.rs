@@ -1,14 +1,20 @@
 //! Kafka fixture: a new topic on Apache Kafka, or in the default tier on librdkafka's mock cluster.
 
-use std::{env, sync::mpsc, thread, time::Duration};
+use std::{
+    env,
+    sync::mpsc,
+    thread,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use outbox_brokers::{
     KafkaPublisher, KafkaSource,
     rdkafka::{
-        ClientConfig,
+        ClientConfig, TopicPartitionList,
         admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication},
         client::DefaultClientContext,
+        consumer::{BaseConsumer, Consumer as _},
         mocking::MockCluster,
     },
 };
@@ -204,11 +210,25 @@ pub fn admin(config: &ClientConfig) -> AdminClient<DefaultClientContext> {
     config.create().unwrap()
 }
 
+/// Creates a topic, and waits until the cluster can report a group's offsets for it.
 pub async fn create_topic(config: &ClientConfig, name: &str, partitions: i32) {
     // -1 selects the cluster's default replication factor.
     let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(-1));
     let options = AdminOptions::new().request_timeout(Some(Duration::from_secs(30)));
     admin(config).create_topics([&topic], &options).await.unwrap().remove(0).unwrap();
+
+    // A new cluster answers `NotCoordinator` until it has created its offsets topic, which the first request starts.
+    let consumer: BaseConsumer = config.clone().set("group.id", "readiness").create().unwrap();
+    let mut list = TopicPartitionList::new();
+    list.add_partition(name, 0);
+    let waiting = move || {
+        let deadline = Instant::now() + Duration::from_mins(1);
+        while let Err(error) = consumer.committed_offsets(list.clone(), Duration::from_secs(10)) {
+            assert!(Instant::now() < deadline, "the cluster has no group coordinator: {error}");
+            thread::sleep(Duration::from_millis(100));
+        }
+    };
+    tokio::task::spawn_blocking(waiting).await.unwrap();
 }
 
 impl Broker for Kafka {

@@ -226,8 +226,7 @@ async fn kafka_delivers_with_scram_over_tls() {
     }
     KafkaPublisher::new(valid.clone()).unwrap().publish(&event("secure", 1)).await.unwrap();
     let mut source = KafkaSource::new(valid, &["outbox"]).unwrap();
-    // A new cluster has no group coordinator at first.
-    timeout(DEADLINE, async { while source.connect(&super::reordering("billing")).await.is_err() {} }).await.unwrap();
+    timeout(DEADLINE, source.connect(&super::reordering("billing"))).await.unwrap().unwrap();
     receive(&mut source, "secure").await;
 }
 
