@@ -18,6 +18,9 @@ use crate::{
     report::{Case, Goal, IS_SET, RunOptions, Side, percentile, selected_or_all},
 };
 
+/// A restarted replica replaces the dead one after about three seconds, and the handover can take another second.
+const REJOIN_SECONDS: u32 = 5;
+
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("round_count", |rounds| rounds.default_value("1")))]
 pub(crate) struct IsolationArguments {
@@ -71,6 +74,7 @@ async fn measure(arguments: &IsolationArguments, incident: Incident, side: Side)
         incident.trigger(db, arguments.options.quick).await?;
         if incident == Incident::Crash {
             load.save_until_quarantine().await?;
+            load.save(rate * REJOIN_SECONDS).await?;
         }
     }
     // A blocked thread has neither a burst nor a restart to exclude.
