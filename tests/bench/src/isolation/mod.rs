@@ -74,7 +74,9 @@ async fn measure(arguments: &IsolationArguments, incident: Incident, side: Side)
         incident.trigger(db, arguments.options.quick).await?;
         if incident == Incident::Crash {
             load.save_until_quarantine().await?;
-            load.save(rate * REJOIN_SECONDS).await?;
+            if !arguments.options.quick {
+                load.save(rate * REJOIN_SECONDS).await?;
+            }
         }
     }
     // A blocked thread has neither a burst nor a restart to exclude.
