@@ -247,10 +247,14 @@ impl Pipeline {
         self.until(committed).await
     }
 
-    /// Waits until the feed's readers have applied as many events as are now committed. Returns `false` on timeout.
+    /// Waits until the feed's readers have applied every committed event. Returns `false` on timeout.
     async fn until_read_locally(&mut self) -> bool {
+        // On a busy machine, the writer holds SQLite's write lock so often that the handlers rarely get it.
+        self.stop_writing().await;
         let committed = self.stack.producer.rows("changes").await;
-        self.until(async |pipeline| checker::effects(&pipeline.stack.producer).await >= committed).await
+        let is_read = self.until(async |pipeline| checker::effects(&pipeline.stack.producer).await >= committed).await;
+        self.resume_writing().await;
+        is_read
     }
 
     /// Waits until a transaction has applied several events. Returns `false` on timeout.
