@@ -250,10 +250,15 @@ impl Pipeline {
     /// Waits until the feed's readers have applied every committed event. Returns `false` on timeout.
     async fn until_read_locally(&mut self) -> bool {
         // On a busy machine, the writer holds SQLite's write lock so often that the handlers rarely get it.
-        self.stop_writing().await;
+        let pauses_writer = self.stack.backends == Backends::SqliteFeedNats;
+        if pauses_writer {
+            self.stop_writing().await;
+        }
         let committed = self.stack.producer.rows("changes").await;
         let is_read = self.until(async |pipeline| checker::effects(&pipeline.stack.producer).await >= committed).await;
-        self.resume_writing().await;
+        if pauses_writer {
+            self.resume_writing().await;
+        }
         is_read
     }
 
