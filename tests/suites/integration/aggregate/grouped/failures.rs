@@ -173,15 +173,18 @@ async fn call_that_is_not_polled_blocks_no_other_and_can_continue(db: TestDb) {
     // One of these calls `save`, and the other `modify`.
     for index in [MIDDLE, MIDDLE + 1] {
         let bursts = Bursts::new(&db).await;
-        let gauges = bursts.reset().await;
-        let mut calls: Vec<_> = gauges.into_iter().map(|gauge| Box::pin(raise(&bursts.pool, gauge))).collect();
-        for call in &mut calls {
-            assert!(call.now_or_never().is_none());
-        }
-        let neglected = calls.remove(index);
-        within(join_all(calls)).await;
-        within(neglected).await;
-        assert_eq!(checked_levels(&db).await, [1; CALLS]);
+        let burst = async |gauges: Vec<Gauge>| {
+            let mut calls: Vec<_> = gauges.into_iter().map(|gauge| Box::pin(raise(&bursts.pool, gauge))).collect();
+            // Other threads can finish a call's work during its first poll. The burst is then repeated.
+            calls.retain_mut(|call| call.now_or_never().is_none());
+            let neglected = (calls.len() == CALLS).then(|| calls.remove(index));
+            within(join_all(calls)).await;
+            let Some(neglected) = neglected else { return false };
+            within(neglected).await;
+            assert_eq!(checked_levels(&db).await, [1; CALLS]);
+            true
+        };
+        bursts.repeat(burst).await;
     }
 }
 
