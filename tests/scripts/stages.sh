@@ -391,7 +391,8 @@ stage_randomized() {
     OUTBOX_TEST_FULL=1 nextest \
       'test(/^end_to_end::invariants|^aggregate::(model|random_edits)|^retention::cleanup::randomized/)' --profile full
   done
-  OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
+  # The tests of `mutations` need the patched library.
+  OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/) - test(::stage_mutations)' --profile full
 }
 
 # The `unit` stage runs the first 250 of these seeds. Selecting outbox-bench reuses its release dependencies.
