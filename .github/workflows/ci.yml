@@ -16,8 +16,9 @@ concurrency:
   cancel-in-progress: true
 
 env:
-  # The UI tests compare compiler messages, which change between releases.
+  # The compiler's messages and the number of functions that it generates change between releases.
   RUSTUP_TOOLCHAIN: "1.95.0"
+  CARGO_INCREMENTAL: "0"
 
 jobs:
   test:
@@ -32,12 +33,13 @@ jobs:
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-      - uses: actions/cache@v4
+      # The build's artifacts would take most of the runner's disk a second time while they are archived.
+      - uses: actions/cache@v6
         with:
           path: |
             /usr/local/cargo/registry
-            /var/cache/outbox-tests
-          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tests/scripts/*.sh') }}
+            /var/cache/outbox-tests/tools
+          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'tests/scripts/*.sh') }}
           restore-keys: tests-${{ env.RUSTUP_TOOLCHAIN }}-
       - run: .ci/run
       # `.ci/run` has built the guide, which includes the API documentation.
@@ -80,14 +82,14 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
       # Reuses the cache of `test`. One cache for each stage would exceed the repository's quota.
-      - uses: actions/cache/restore@v4
+      - uses: actions/cache/restore@v6
         with:
           path: |
             /usr/local/cargo/registry
-            /var/cache/outbox-tests
-          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', 'tests/scripts/*.sh') }}
+            /var/cache/outbox-tests/tools
+          key: tests-${{ env.RUSTUP_TOOLCHAIN }}-${{ hashFiles('Cargo.lock', 'tests/scripts/*.sh') }}
           restore-keys: tests-${{ env.RUSTUP_TOOLCHAIN }}-
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-version: 2.3.3-0
           init-shell: none
@@ -143,4 +145,4 @@ jobs:
       url: ${{ steps.deploy.outputs.page_url }}
     steps:
       - id: deploy
-        uses: actions/deploy-pages@v4
+        uses: actions/deploy-pages@v5
