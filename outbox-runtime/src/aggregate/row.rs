@@ -1,7 +1,7 @@
 //! Prepares the rows that a save writes, and checks the stored ones.
 
 use sea_orm::{
-    ActiveValue, ConnectionTrait, DbBackend, DbErr, ExprTrait as _, Value,
+    ActiveValue, DbBackend, DbErr, ExprTrait as _, Value,
     sea_query::{Expr, LockType, ValueTuple},
 };
 
@@ -11,7 +11,7 @@ use super::{
     error::WriteError,
     untyped::UntypedRow,
 };
-use crate::db::ConnectionRef;
+use crate::db::{ConnectionRef, Executor};
 
 /// Some columns of a row, with their values.
 pub(super) type Fields = Vec<(usize, Value)>;
@@ -193,7 +193,7 @@ fn rounded_scale(written: &str, stored: &str) -> Option<u32> {
 }
 
 /// Returns the lock that an `UPDATE` takes. On PostgreSQL, it does not conflict with inserts that reference the row.
-pub(super) fn update_lock(db: &impl ConnectionTrait) -> LockType {
+pub(super) fn update_lock(db: &dyn Executor) -> LockType {
     if db.get_database_backend() == DbBackend::Postgres { LockType::NoKeyUpdate } else { LockType::Update }
 }
 
