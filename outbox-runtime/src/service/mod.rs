@@ -23,6 +23,8 @@ mod relay;
 mod secrets;
 mod status;
 mod supervisor;
+#[cfg(feature = "admin")]
+mod verification;
 
 #[cfg(feature = "testing")]
 pub(crate) use blueprint::{Blueprint, Duty};

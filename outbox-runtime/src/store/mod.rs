@@ -12,6 +12,7 @@
 //! those of the tables that applications query.
 
 pub(crate) mod cleanup;
+#[cfg(feature = "admin")]
 pub(crate) mod copy;
 
 pub(crate) mod inbox;
@@ -20,6 +21,7 @@ pub(crate) mod outbox;
 pub(crate) mod parked;
 pub(crate) mod parked_event;
 pub(crate) mod parked_selection;
+#[cfg(feature = "admin")]
 pub(crate) mod payload_scan;
 pub(crate) mod preview;
 pub(crate) mod quiet;

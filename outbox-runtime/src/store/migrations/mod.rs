@@ -19,6 +19,7 @@ pub(crate) mod clear;
 mod columns;
 mod error;
 mod format_0;
+#[cfg(feature = "admin")]
 pub(crate) mod indexes;
 pub(crate) mod placement;
 mod plan;

@@ -54,6 +54,7 @@ pub(crate) mod by_id;
 pub(crate) mod completion;
 pub(crate) mod cursors;
 pub(crate) mod debezium;
+#[cfg(feature = "admin")]
 pub(crate) mod details;
 pub(crate) mod erasure;
 pub(crate) mod fanout;

@@ -11,8 +11,8 @@ use super::{
 use crate::{
     admin::{
         AdminError,
+        audit::Audit,
         erasure::{EraseOptions, erase, list},
-        repair::Audit,
     },
     aggregate::with_tenant,
     db::StoreError,

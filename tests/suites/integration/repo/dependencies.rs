@@ -70,12 +70,12 @@ fn features(selection: &str, name: &str) -> BTreeSet<String> {
     found.rsplit(':').next().unwrap().split(',').filter(|feature| *feature != "default").map(str::to_owned).collect()
 }
 
-/// The workspace's build enables both features, so the tutorial and the quickstart are tested on a second package.
+/// The workspace's build enables all features, so the tutorial and the quickstart are tested on a second package.
 #[test]
 fn minimal_runtime_matches_the_tutorial_and_the_quickstart() {
-    let tutorial = "--package=outbox-runtime --features=sqlite,testing";
+    let tutorial = "--package=outbox-runtime --no-default-features --features=sqlite,testing";
     let minimal = features("--package=outbox-runtime-minimal", "outbox-runtime-minimal");
-    assert!(!minimal.contains("relay") && !minimal.contains("sagas"), "{minimal:?}");
+    assert!(["admin", "relay", "sagas"].iter().all(|feature| !minimal.contains(*feature)), "{minimal:?}");
     assert_eq!(minimal, features(tutorial, "outbox-runtime"));
     for package in ["quickstart", "readme"] {
         let enabled = features(&format!("--package={package}"), "outbox-runtime");
@@ -91,8 +91,14 @@ fn minimal_runtime_matches_the_tutorial_and_the_quickstart() {
 }
 
 #[test]
-fn adapters_enable_the_relay() {
-    assert!(features("--package=outbox-brokers", "outbox-runtime").contains("relay"));
+fn admin_is_a_default_feature() {
+    assert!(features("--package=outbox-runtime --features=sqlite", "outbox-runtime").contains("admin"));
+}
+
+#[test]
+fn adapters_enable_the_relay_but_not_admin() {
+    let enabled = features("--package=outbox-brokers", "outbox-runtime");
+    assert!(enabled.contains("relay") && !enabled.contains("admin"), "{enabled:?}");
 }
 
 #[test]
@@ -139,6 +145,9 @@ fn published_crates_have_no_upper_bounds() {
         for dependency in package["dependencies"].as_array().unwrap() {
             if uses_unstable_api && dependency["name"] == "outbox-runtime" && dependency["kind"].is_null() {
                 assert_eq!(dependency["req"], format!("={}", package["version"].as_str().unwrap()));
+            } else if dependency["name"] == "doc-fixtures" {
+                // Cargo omits a dev-dependency without a version from the published package.
+                assert!(dependency["kind"] == "dev" && dependency["req"] == "*", "{dependency}");
             } else {
                 dependencies.push(dependency);
             }
