@@ -2,7 +2,7 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit integration examples)
-FULL_STAGES=(ui schema-pairs doctests minimal extended versions upgrade quickstart kafka aws clusters debezium search
+FULL_STAGES=(ui schema-pairs doctests budget minimal extended versions upgrade quickstart kafka aws clusters debezium search
   browser crash-matrix mutations drills randomized simulation fuzz features entities workspace loco asyncapi
   deploy benchmarks plain)
 RELEASE_STAGES=(licences advisories api oldest newest packages)
@@ -17,11 +17,11 @@ BROKERS='test(/^brokers::/)'
 CHILD_PROGRAMS='test(/::child_process$/)'
 
 # Every build selects the same profile, packages and features, so that Cargo compiles each dependency once.
-# This enables every feature except `aws`, whose SDK takes minutes to compile. `outbox-runtime-minimal` has
-# the runtime's sources, and is only built as a dependency.
-EVERYTHING=(--workspace --exclude outbox-aws-tests --exclude outbox-runtime-minimal
-  --features 'outbox-tests/brokers,outbox-bench/brokers'
+# This enables every feature except `aws`, whose SDK takes minutes to compile.
+WORKSPACE=(--workspace --exclude outbox-aws-tests --features 'outbox-tests/brokers,outbox-bench/brokers'
   --features 'axum-service/postgres,quickstart/dashboard,quickstart/mysql,quickstart/postgres' --locked)
+# `outbox-runtime-minimal` has the runtime's sources, so it needs no lints or documentation of its own.
+EVERYTHING=("${WORKSPACE[@]}" --exclude outbox-runtime-minimal)
 # The packages that `stage_build` and `nextest` select, unless a stage overrides this. The omitted ones take long to
 # compile, have stages of their own, and change no dependency's features.
 PACKAGES=("${EVERYTHING[@]}" --exclude outbox-minimal-tests --exclude outbox-schema-pair-tests --exclude outbox-ui-tests)
@@ -80,7 +80,8 @@ stage_lint() {
   tests/scripts/check-mutations
   cargo fmt --all --check
   # The `features` stage lints the minimal build, which would check the runtime a second time.
-  cargo clippy "${EVERYTHING[@]}" --exclude outbox-minimal-tests --all-targets -- -D warnings
+  # `--all-targets` would check each target without tests a second time, as a benchmark.
+  cargo clippy "${EVERYTHING[@]}" --exclude outbox-minimal-tests --lib --bins --tests -- -D warnings
 }
 
 stage_api() {
@@ -122,14 +123,28 @@ stage_unit() {
     tests/scripts/check-filters tests/scripts/stages.sh .config/nextest.toml
 }
 
+# Lists the built libraries in $SCRATCH/libraries, for scripts that call rustc. The tests enable the same features as in
+# `build`, and compile beside the minimal runtime. `outbox-minimal-tests` would add `admin` to that runtime.
+build_libraries() {
+  cargo build --quiet --profile test "${WORKSPACE[@]}" --exclude outbox-macros --exclude outbox-minimal-tests \
+    --lib --test={local_events,schema_pairs,ui} --message-format=json-render-diagnostics >"$SCRATCH/libraries"
+}
+
 stage_ui() {
   local PACKAGES=("${EVERYTHING[@]}")
-  nextest "$UI"
+  [[ $filter ]] || build_libraries
+  nextest "$UI" --test=ui
+  [[ $filter ]] || TMPDIR=$SCRATCH tests/scripts/diagnostics <"$SCRATCH/libraries"
 }
 
 stage_schema_pairs() {
   local PACKAGES=("${EVERYTHING[@]}")
-  nextest 'package(outbox-schema-pair-tests)'
+  nextest 'package(outbox-schema-pair-tests)' --test=schema_pairs
+}
+
+stage_budget() {
+  build_libraries
+  TMPDIR=$SCRATCH tests/scripts/budget <"$SCRATCH/libraries"
 }
 
 stage_minimal() {
@@ -160,12 +175,12 @@ stage_crash() {
   nextest 'test(=crash::default_cases)' --no-capture
 }
 
+# Each part mostly uses one core.
 stage_doctests() {
+  build_libraries
+  TMPDIR=$SCRATCH tests/scripts/tutorial <"$SCRATCH/libraries" &
   cargo_test --quiet "${EVERYTHING[@]}" --doc
-  # Selecting any test of `outbox-tests` gives the libraries the same features as in `build`, and adds `lettre`.
-  # `minimal` adds the runtime without `relay` and `sagas`.
-  cargo build --quiet --profile test "${EVERYTHING[@]}" --exclude outbox-macros --test local_events --test minimal \
-    --message-format=json-render-diagnostics | TMPDIR=$SCRATCH tests/scripts/tutorial
+  wait $!
 }
 
 # Usage: quickstart sqlite|postgres|mysql BATCH_SIZE [--uninterrupted]
@@ -464,10 +479,11 @@ stage_features() {
     echo "$features,relay,sagas"
     cargo clippy --quiet -p outbox-runtime --features "$features,relay,sagas" -- -D warnings
   done
-  for features in sqlite postgres,testing sqlite,relay,testing sqlite,sagas,testing; do
+  for features in sqlite sqlite,admin postgres,metrics,testing sqlite,admin,relay,testing sqlite,relay,sagas \
+    sqlite,admin,sagas,testing; do
     echo "$features"
-    cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
-    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
+    cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
+    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --no-default-features --features "$features" --no-deps
   done
   rm -rf "$CARGO_TARGET_DIR/doc"
   cargo clippy --quiet -p outbox-minimal-tests --all-targets -- -D warnings
@@ -644,9 +660,7 @@ extract_packages() {
       [[ -s crates/$crate/$file ]] || die "the package $crate lacks $file"
     done
   done
-  for file in README.md doc/entity.rs doc/order.rs; do
-    [[ -s crates/outbox-runtime/$file ]] || die "the package outbox-runtime lacks $file"
-  done
+  [[ -s crates/outbox-runtime/README.md ]] || die "the package outbox-runtime lacks README.md"
 }
 
 # Runs the README's program in a new project that uses the packaged crates, and then compiles all their features.

@@ -157,8 +157,8 @@ prepare_build() {
   require_build_tools
   cargo nextest --version &>/dev/null || require_tool cargo-nextest@0.9.132
 
-  # Clippy and rustdoc use the `dev` profile. With these settings, they share the tests' macros and build scripts.
-  export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=true CARGO_PROFILE_DEV_INCREMENTAL=true
+  # Clippy and rustdoc use the `dev` profile. With this setting, they share the tests' macros and build scripts.
+  export CARGO_PROFILE_DEV_INCREMENTAL=true
 
   # librdkafka's makefile ignores Cargo's profile and uses `-g -O2`, which takes minutes. Replace those flags.
   export GNUMAKEFLAGS='CPPFLAGS=-fPIC\ -I.'

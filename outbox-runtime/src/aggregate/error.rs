@@ -15,7 +15,7 @@ use crate::{
 /// Unless documented otherwise, the root keeps its changes and events, with the same event IDs, and can be saved again.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # use outbox_runtime::aggregate::SaveError;
 /// async fn place(db: &sea_orm::DatabaseConnection) -> Result<(), SaveError> {
 ///     let mut order = Order::place(4_200);

@@ -109,7 +109,7 @@ impl IdempotencyKey {
 /// # Examples
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::{
 ///     aggregate::IdempotencyKey,
 ///     transact_once,

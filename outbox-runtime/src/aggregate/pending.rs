@@ -52,7 +52,7 @@ pub fn refused_event<P: Payload>() -> PendingEvent {
 /// Its ID and timestamp are assigned by `emit` and stay the same if a save is retried.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() {
 /// let mut order = Order::place(4_200);
 /// assert_eq!(order.pending()[0].event_type(), "order.placed");
@@ -214,7 +214,7 @@ impl PendingEvent {
 /// A timer that a root has scheduled or cancelled, but not saved.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() {
 /// let mut order = Order::place(4_200);
 /// order.schedule_timer("fee", outbox_runtime::now(), order::OrderRaised { by_cents: 500 });

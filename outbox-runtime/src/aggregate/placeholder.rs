@@ -53,7 +53,7 @@ use super::untyped::integer;
 /// - On MySQL and MariaDB, a placeholder in a composite key is an error.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::prelude::*;
 ///
 /// async fn place(db: &sea_orm::DatabaseConnection) -> anyhow::Result<i64> {

@@ -36,7 +36,7 @@ use crate::{
 /// The result of a save or delete. Dereferences to the saved model.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # use outbox_runtime::aggregate::Saved;
 /// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::aggregate::SaveError> {
 /// let saved: Saved<order::Model> = Order::place(4_200).save(db).await?;
@@ -136,7 +136,7 @@ fn save_alone<'a>(root: &'a mut dyn AnyRoot, db: ConnectionKind<'a>) -> SaveFutu
 /// # Examples
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # use outbox_runtime::aggregate::{SaveError, save_all};
 /// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), SaveError> {
 /// let mut orders = [Order::place(4_200), Order::place(990)];

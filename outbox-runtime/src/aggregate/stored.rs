@@ -16,7 +16,7 @@ use super::{
 /// except through a column that the database computes from them.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() -> anyhow::Result<()> {
 /// use order::{OrderPlaced, OrderRaised};
 /// use outbox_runtime::{assert_emitted, prelude::*, testing::preview};

@@ -3,7 +3,7 @@
 /// Metadata that `#[aggregate]` registers for tools such as the schema lock.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() {
 /// let found = outbox_runtime::event::AggregateDescriptor::all().find(|aggregate| aggregate.name == "order");
 /// assert!(found.is_some_and(|order| order.sequence_name == "order" && order.rust_path.ends_with("::Order")));

@@ -28,7 +28,7 @@ use crate::{
 /// consumer or cleanup. They share the queries of the database transport, so their number does not affect the database.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::prelude::*;
 ///
 /// async fn follow(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {

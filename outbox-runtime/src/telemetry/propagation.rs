@@ -29,7 +29,7 @@ tokio::task_local! {
 /// the custom headers of the event being handled; call this function in the handler to forward them.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::with_headers;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -55,7 +55,7 @@ pub async fn with_headers<F: Future>(
 /// The ID is scoped like [`with_headers`] and limited to 1,024 bytes. It overrides the ID that a handler inherits.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::{correlated, event::CORRELATION_HEADER};
 ///
 /// # #[tokio::main(flavor = "current_thread")]

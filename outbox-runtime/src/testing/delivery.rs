@@ -16,7 +16,7 @@ use crate::{
 /// Builds a [`Delivery`], so that a test can call a handler directly. [`transact`](crate::transact) supplies the `Tx`.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::testing::DeliveryBuilder;
 ///
 /// # fn main() -> anyhow::Result<()> {

@@ -12,7 +12,7 @@ use crate::aggregate::{Aggregate, Emit, PendingEvent, generated::RootState};
 /// save, so pass such a root through [`preview`](crate::testing::preview) first.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() {
 /// use order::OrderPlaced;
 ///

@@ -24,7 +24,7 @@ use crate::{
 /// real database. Timers are accepted, but are not recorded and never fire.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::testing::MockOutbox;
 /// use sea_orm::{DbBackend, DbErr, MockDatabase};
 ///

@@ -17,7 +17,7 @@ use crate::{
 /// feature.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::{Relay, testing::RecordingPublisher};
 ///
 /// async fn placed_order_is_published(db: sea_orm::DatabaseConnection) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ thread_local! {
 /// The root holds no lock. Saving it fails unless the table has its version or, without a version column, its values.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # fn main() -> anyhow::Result<()> {
 /// let mut order = outbox_runtime::testing::loaded(Order::place(4_200))?;
 /// order.raise(100);

@@ -1,7 +1,4 @@
-//! Tests for the macros' diagnostics and generated code.
-//!
-//! Diagnostics are compared verbatim, so they depend on the compiler version. Update them with
-//! `TRYBUILD=overwrite cargo test -p outbox-ui-tests`.
+//! Tests for the generated code. `tests/scripts/diagnostics` checks the errors for the files in `fail`.
 
 mod foreign_entity;
 mod properties;
@@ -27,11 +24,6 @@ use outbox_ui_tests::{
 };
 use sea_orm::prelude::Uuid;
 use serde_json::{Value, json};
-
-#[test]
-fn compile_errors_match_snapshots() {
-    trybuild::TestCases::new().compile_fail("fail/*.rs");
-}
 
 #[test]
 fn event_enum_is_emitted_unless_its_variant_is_only_read() {

@@ -72,7 +72,7 @@ type BoxedPageHook<K> = Box<dyn for<'t> Fn(Page<K>, &'t Tx) -> BoxFuture<'t, any
 /// # Examples
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use sea_orm::entity::prelude::*;
 ///
 /// async fn add_surcharge(db: &DatabaseConnection) -> anyhow::Result<()> {

@@ -55,7 +55,7 @@ const MANY_CALLS_ON_ROW: usize = 2;
 /// # Examples
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # async fn run(url: &str) -> anyhow::Result<()> {
 /// let db = sea_orm::Database::connect(url).await?;
 /// outbox_runtime::group_writes(&db).await;

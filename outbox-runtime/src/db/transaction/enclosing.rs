@@ -70,7 +70,7 @@ impl Enclosing {
 /// # Examples
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # struct Invoices;
 /// # impl Invoices { async fn create_if_missing(&self, _: i64) -> Result<(), sea_orm::DbErr> { Ok(()) } }
 /// use outbox_runtime::prelude::*;

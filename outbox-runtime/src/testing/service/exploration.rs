@@ -48,7 +48,7 @@ pub(super) fn register(engine: &Arc<Mutex<Engine>>) {
 /// directory or a mock server removes one, **return the guard**.
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// use outbox_runtime::{prelude::*, testing::{TestError, TestService, database, explore}};
 /// # fn shop(_: sea_orm::DatabaseConnection, _: Gateway) -> outbox_runtime::ServiceBuilder { unimplemented!() }
 /// # #[derive(Clone, Default)]

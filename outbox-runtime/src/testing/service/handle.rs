@@ -33,7 +33,7 @@ use crate::{
 /// faults, wrap the test in [`explore`](crate::testing::explore).
 ///
 /// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # use doc_fixtures::{Order, OrderEvent, order};
 /// # use order::OrderRaised;
 /// use std::time::Duration;
 /// use outbox_runtime::{now, prelude::*, testing::TestService};

@@ -1,4 +1,11 @@
-// Declares a SeaORM entity whose first field is the primary key. Doctests import this macro with `include!`.
+//! The aggregate and the entities that the examples in rustdoc and the guide use.
+
+pub mod order;
+
+pub use order::{Order, OrderEvent};
+
+/// Declares a SeaORM entity whose first field is the primary key.
+#[macro_export]
 macro_rules! entity {
     ($module:ident, $table:tt, { $($fields:tt)* }) => {
         mod $module {
